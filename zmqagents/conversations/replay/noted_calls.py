@@ -7,9 +7,11 @@ repeats none gets a new number, and so no records.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
+from functools import partial
 from typing import NamedTuple
 
 from zmqagents.conversations.replay.notes import CALLEE_LABEL, NotedCall, TurnNotes
+from zmqagents.runtime.api.replay import CallDigests
 
 
 class FoundCall(NamedTuple):
@@ -31,13 +33,18 @@ class NotedCalls:
         self._notes = notes
         self.questions_passed: Counter[str] = Counter()
         """How many answers the code has got so far, by the step that it runs in."""
+        self._messages = {noted["message"] for noted in notes.callee_calls}
         self._unclaimed: defaultdict[tuple[str, str], dict[int, NotedCall]] = defaultdict(dict)
         for number, noted in enumerate(notes.callee_calls):
             self._unclaimed[noted["place"], noted["type"]][number] = noted
 
-    def has_message(self, digest: str) -> bool:
-        """Return whether an earlier call had a message with this digest."""
-        return any(noted["message"] == digest for noted in self._notes.callee_calls)
+    def digest_of(self, message: object) -> str:
+        """Return the digest of a call's message, as an earlier call with an equal one has noted it."""
+        call = partial(print, message)
+        digest = CallDigests.of(call, None).key
+        if digest in self._messages or not self._messages:
+            return digest
+        return CallDigests.after_deploy(call, None, forms=(), is_key=self._messages.__contains__).key
 
     def claim(self, call: NotedCall, *, precedes_question: bool) -> FoundCall:
         """Return the entry of the call that this one repeats, or else add this one."""

@@ -12,7 +12,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from itertools import zip_longest
 from typing import Any, Literal
 
 from zmqagents.conversations.replay.notes import ORDER_S, OwnRecord, TurnNotes
@@ -20,7 +21,8 @@ from zmqagents.conversations.replay.step_names import RIVAL_S, StepNames, UsedNa
 from zmqagents.conversations.turn import digest_of
 from zmqagents.conversations.upgrades.records import own_steps_in
 from zmqagents.errors import JobError
-from zmqagents.runtime.api.replay import StepPolicy
+from zmqagents.runtime.api.current_job import postpone
+from zmqagents.runtime.api.replay import CallDigests, StepPolicy
 
 PATIENCE_S = 10.0  # for other tasks to reach their next stored step, as after a call that isn't recorded
 
@@ -47,10 +49,23 @@ class OwnCall:
     kind: Literal["step", "recorded"]
     position: Position
     policy: StepPolicy
-    key: str
-    """The hash that tells concurrent calls of one name apart."""
-    arguments: str
-    """The hash that a replay compares. It equals ``key``, unless that also covers variables outside the function."""
+    digests: CallDigests
+
+    def stored_in(self, record: OwnRecord) -> OwnRecord:
+        """Return a copy of the record with this call's digests."""
+        digests = self.digests
+        return {**record, "arguments": digests.arguments, "forms": digests.forms, "attributes": digests.attributes}
+
+
+@dataclass
+class _Loop:
+    """The plain objects of the calls with one name. One that all share, such as a client, is no item of the loop."""
+
+    first: list[Any]
+    items: set[int] = field(default_factory=set)
+    """The positions at which a later call has had another object."""
+    unlike: dict[int, tuple[str, OwnCall]] = field(default_factory=dict)
+    """By position, the path and call of the first record whose object had other attributes."""
 
 
 class OwnSteps:
@@ -69,6 +84,9 @@ class OwnSteps:
         """The paths of the failed steps and ``recorded`` calls that it has yet to reach."""
         self._renamed: dict[str, str] = {}
         """The path of the call that has taken each of these results under another name."""
+        self._loops: dict[tuple[str, str], _Loop] = {}
+        self._items: dict[tuple[str, str], list[int]] = {}
+        """The ``items`` in the records of each scope and name."""
         self._reached = asyncio.Event()
         self._decision = ""
 
@@ -77,6 +95,8 @@ class OwnSteps:
         self._records |= records
         self._records |= own_steps_in(self._notes.keys, self._notes.steps.keys() - self._records.keys())
         for path, record in list(self._records.items()):
+            if "items" in record:
+                self._items[record["scope"], record["name"]] = record["items"]
             if record["state"] == "failed" and path in fatal:
                 del self._records[path]
             elif record["state"] == "replaced":
@@ -92,6 +112,25 @@ class OwnSteps:
             self._set(path, {**self._records[path], "state": "outdated"})
             self._ahead.pop(path, None)
 
+    def digests_of(
+        self, scope: str, name: str, call: Callable[[], Any], owner: asyncio.Task[Any] | None
+    ) -> CallDigests:
+        """Hash a call. If its classes have gained fields, it gets the digests that it was stored with."""
+        use = self._names.use_of(scope, name)
+        digests = CallDigests.of(call, owner)
+        if use.count_with(digests.key) is not None or not use.unclaimed_counts():
+            return digests
+        records = [self._records.get(use.path_of(count)) for count in use.unclaimed_counts()]
+        stored = [record["forms"] for record in records if record is not None and "forms" in record]
+
+        def is_key(key: str) -> bool:
+            return use.count_with(key) is not None
+
+        forms = (form for forms in stored for form in forms)
+        return CallDigests.after_deploy(
+            call, owner, forms=forms, is_key=None if len(stored) == len(records) else is_key
+        )
+
     def ask(self, position: Position, name: str) -> None:
         """Note that the function's own code asks a question. ``name`` has its function's label."""
         use = self._names.use_of(position.scope, name)
@@ -106,19 +145,19 @@ class OwnSteps:
         use = self._names.use_of(call.position.scope, name)
         with use.running_one():
             count = await self._find(use, call)
+            await self._compare_objects(use, count, call, settle)
             if count is None:
                 count = await self._add(use, call, settle)
             else:
                 count = await self._compare(use, count, call, settle)
-            self._names.set_key(use, count, digest_of(call.key))
+            self._names.set_key(use, count, digest_of(call.digests.key))
             numbered = use.take(count)
             path = use.path_of(count)
             record = self._records.get(path)
             if record is not None and "takes" in record:
                 numbered = self._take_result(path, record["takes"])
             elif record is None or record["state"] in ("begun", "outdated"):
-                begun = _record_of(use, count, call.kind, call.position, "begun")
-                self._records[path] = {**begun, "arguments": call.arguments}
+                self._records[path] = call.stored_in(_record_of(use, count, call.kind, call.position, "begun"))
             if call.kind == "recorded":
                 self.end(path, call, has_failed=False)
             self._reach(path)
@@ -126,9 +165,8 @@ class OwnSteps:
 
     def end(self, path: str, call: OwnCall, *, has_failed: bool) -> None:
         """Store the arguments of a step that has run, before its outcome."""
-        record = self._records[path].copy()
+        record = call.stored_in(self._records[path])
         record["state"] = "failed" if has_failed else "done"
-        record["arguments"] = call.arguments
         record["is_optional"] = call.policy.is_added
         self._set(path, record)
 
@@ -136,18 +174,27 @@ class OwnSteps:
 
     async def _find(self, use: UsedName, call: OwnCall) -> int | None:
         """Return the count of the earlier call that this one stands for, or None if it is new."""
-        count = use.find(use.earlier, digest_of(call.key).encode())
+        if (use.scope, use.name) in self._items:
+            return next((count for count in use.unclaimed_counts() if self._had_items(use, count, call)), None)
+        count = use.count_with(call.digests.key)
         if count is not None:
             return count
         if use.unclaimed_counts():  # the earlier attempt may have ended before the second of two such calls began
             await asyncio.sleep(RIVAL_S)
         for count in use.unclaimed_counts():
-            if not use.is_concurrent or self._stored_arguments(use, count) == call.arguments:
+            if not use.is_concurrent or self._stored_arguments(use, count) == call.digests.arguments:
                 return count
         stands_for_any = not call.policy.compares and bool(use.unclaimed_counts())
         if use.unclaimed_counts() or not call.policy.is_added:
             await self._wait_for_others(call.position, ORDER_S if stands_for_any else PATIENCE_S)
         return next((count for count in use.unclaimed_counts() if use.path_of(count) in self._ahead), None)
+
+    def _had_items(self, use: UsedName, count: int, call: OwnCall) -> bool:
+        record = self._records.get(use.path_of(count))
+        if record is None or not use.had_key(count, call.digests.key):
+            return False
+        pairs = enumerate(zip_longest(record.get("attributes", ()), call.digests.attributes))
+        return all(stored == own for index, (stored, own) in pairs if index in self._items[use.scope, use.name])
 
     def _stored_arguments(self, use: UsedName, count: int) -> str | None:
         record = self._records.get(use.path_of(count))
@@ -194,11 +241,11 @@ class OwnSteps:
             return count
         if record["state"] == "begun" and not self._notes.has_begun(path):  # it has no inner results or answers
             return count
-        if use.earlier[count].fingerprint == digest_of(call.key).encode():
+        if use.had_key(count, call.digests.key):
             return count
         # A record without arguments has only its key, which proves nothing if it also covers other variables.
-        is_equal = record["arguments"] == call.arguments if "arguments" in record else call.key != call.arguments
-        if is_equal:
+        is_unknown = "arguments" not in record and call.digests.key != call.digests.arguments
+        if is_unknown or record.get("arguments") == call.digests.arguments:
             return count
         use.claim(count)  # a concurrent call must not take it meanwhile
         text = (
@@ -206,7 +253,7 @@ class OwnSteps:
             f" result should stand, use {call.kind}.options(compare=False)"
         )
         if await self._decide(text, settle) == "keep":
-            self._set(path, {**record, "arguments": call.arguments})
+            self._set(path, call.stored_in(record))
             return count
         self._set(path, {**record, "state": "replaced"})
         self._reach(path)
@@ -214,6 +261,32 @@ class OwnSteps:
         if call.kind == "recorded":  # none of its steps is stored under its new name
             self._make_optional(self._due(call.position))
         return use.unused_count(use.earlier)
+
+    async def _compare_objects(self, use: UsedName, count: int | None, call: OwnCall, settle: Settle) -> None:
+        """Stop if a loop's item has got the result of another. The second call is the first to show the loop."""
+        objects = call.digests.objects
+        if not (objects and use.earlier and call.policy.compares):
+            return
+        loop = self._loops.setdefault((use.scope, use.name), _Loop(objects))
+        loop.items.update(
+            index for index, pair in enumerate(zip_longest(loop.first, objects)) if pair[0] is not pair[1]
+        )
+        if count is not None and use.path_of(count) in self._ahead:
+            earlier = self._records[use.path_of(count)].get("attributes", ())
+            for index, (stored, own) in enumerate(zip(earlier, call.digests.attributes, strict=False)):
+                if stored != own:
+                    loop.unlike.setdefault(index, (use.path_of(count), call))
+        for index in sorted(loop.items & loop.unlike.keys()):
+            path, other = loop.unlike.pop(index)
+            record = self._records[path]
+            text = f"{_label_of(record)} has another object than it had: put the item into the step's name"
+            if await self._decide(text, settle) == "keep":
+                self._set(path, other.stored_in(record))
+                continue
+            # That item has gone on with the wrong result, so the turn starts over.
+            self._set(path, {**record, "items": sorted(loop.items)})
+            self._make_optional(path for path in self._records if self._records[path]["scope"] == use.scope)
+            await postpone(0)
 
     async def _add(self, use: UsedName, call: OwnCall, settle: Settle) -> int:
         """Return the count of a new call, if that may run now."""
@@ -231,7 +304,7 @@ class OwnSteps:
         following = next((path for path in self._due(call.position) if path not in self._passed), None)
         if decision == "keep" and following is not None and self._records[following]["kind"] == call.kind:
             record = _record_of(use, count, call.kind, call.position)
-            self._set(use.path_of(count), {**record, "arguments": call.arguments, "takes": following})
+            self._set(use.path_of(count), {**call.stored_in(record), "takes": following})
         else:
             self._make_optional(self._due(call.position))
         return count

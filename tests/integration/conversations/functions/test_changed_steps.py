@@ -2,7 +2,7 @@
 
 import asyncio
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, make_dataclass
 from functools import partial
 
 import pytest
@@ -63,6 +63,12 @@ async def desk(runtime):
 @pytest.fixture
 def impatient(monkeypatch):
     monkeypatch.setattr("zmqagents.conversations.replay.own_steps.PATIENCE_S", 0.2)
+
+
+def without_records(monkeypatch):
+    """Pause turns as release 0.13.0 did."""
+    stored = TurnNotes.stored
+    monkeypatch.setattr(TurnNotes, "stored", lambda notes: {**stored(notes), "own_steps": {}})
 
 
 async def resumed(turn, changed):
@@ -224,6 +230,41 @@ async def test_step_whose_result_was_not_stored_does_not_run_again(desk):
     assert desk.done.count("book") == 1
 
 
+@pytest.mark.parametrize("has_only_keys", [False, True])
+async def test_new_field_with_a_default_changes_nothing(desk, monkeypatch, has_only_keys):
+    if has_only_keys:
+        without_records(monkeypatch)
+    old = make_dataclass("Draft", ["text", ("pages", int, 1)])
+    new = make_dataclass("Draft", ["text", ("pages", int, 1), ("language", str, "en")])
+    await desk.pause(lambda: step("show", repr, old("Tea")), lambda: step("show", repr, new("Tea")))
+    assert (await approve(desk.chat, "submit")).text == "Draft(text='Tea', pages=1)"
+
+
+class Customer:
+    def __init__(self, name, billed):
+        self.name = name
+        self._billed = billed
+
+    def bill(self):
+        self._billed.append(self.name)
+
+
+@pytest.mark.parametrize(("names", "billed"), [("ab", "ab"), ("ac", "abc"), ("cb", "abc"), ("ba", "ab")])
+async def test_loop_over_objects_stops_if_an_item_is_another(desk, names, billed):
+    done = []
+
+    async def bill(names):
+        for customer in [Customer(name, done) for name in names]:
+            await step("bill", customer.bill)
+
+    await desk.pause(lambda: bill("ab"), lambda: bill(names))
+    if names == "ab":
+        await approve(desk.chat, "submit")
+    else:
+        await resumed(await desk.stopped_answer("has another object"), "run")
+    assert "".join(done) == billed
+
+
 async def test_concurrent_steps_may_begin_in_another_order(desk):
     async def show(text, delay_s):
         await asyncio.sleep(delay_s)
@@ -301,8 +342,7 @@ async def test_edited_prompt_of_an_agent_stops_nothing(desk):
 
 @pytest.mark.parametrize("text", ["old", "new"])
 async def test_turn_that_has_only_keys_is_compared_by_those(desk, monkeypatch, text):
-    stored = TurnNotes.stored
-    monkeypatch.setattr(TurnNotes, "stored", lambda notes: {**stored(notes), "own_steps": {}})
+    without_records(monkeypatch)
     await desk.pause(lambda: desk.do("show", "old"), lambda: desk.do("show", text))
     with suppress(JobFailedError):
         await approve(desk.chat, "submit")
