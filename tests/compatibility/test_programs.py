@@ -24,6 +24,7 @@ REMOVED = (
     r"zmqagents\.conversations\.TurnContext .* (store_step|reported)=",
     r"zmqagents\.(\w+\.)?UnsupportedError( requires| takes| defaults to needs_release|\.needs_release)",
     r"zmqagents\.Stats\.(shares_with|store_exposed_to)",
+    r"zmqagents\.(config\.)?RuntimeConfig( defaults to | takes |\.)strict_replay",
     # Internals that these packages have exported.
     r"zmqagents\.agentchat\.(Chat|ChatControl|ChatTurn|ChatTurnAnswer|ChatTurnPart|Seat|control)\b",
     r"zmqagents\.agent_framework\.(Asked|Framework(Agent|Answer|Session|Turn|Update)|StreamedAgent)\b",
