@@ -7,7 +7,6 @@ import asyncio
 from tests.support.clusters import DEADLINE_S
 from tests.unit.runtime.durable.steps.scripts import ACTOR, calls, paid, reach, script
 from zmqagents import step, wait_for_signal
-from zmqagents.runtime.api.current_job import settle_difference
 
 
 def deploy(version):
@@ -16,10 +15,7 @@ def deploy(version):
 
 
 async def quote():
-    price = await step("quote", paid, "quote", 10 + calls["version"])
-    if price != 10 + calls["version"] and await settle_difference("step 'quote' has other arguments") == "run":  # SHIM
-        return await paid("quote", 10 + calls["version"])  # SHIM
-    return price
+    return await step("quote", paid, "quote", 10 + calls["version"])
 
 
 async def order(_):

@@ -207,7 +207,7 @@ async def test_stopped_job_can_be_cancelled_and_cleans_up(caller):
         await job.result()
     await eventually(lambda: calls["undo"])
     status = await job.status()
-    assert (status.state, status.difference) == ("cancelled", None)
+    assert (status.state, status.difference, status.last_error) == ("cancelled", None, None)
 
 
 async def test_signals_are_kept_and_start_no_replay(caller):
