@@ -140,7 +140,7 @@ class Actions:
             print_json(document)
             return
         omitted = {"timeline", "omitted", "cause", "awaited_signals", "warnings", "rerun_names"}
-        omitted |= {"difference", "retry_repeats", "retry_needs_force"}
+        omitted |= {"difference", "retry_repeats", "retry_risk"}
         if not verbose:
             omitted.add("traceback")
         if details.difference is not None:
@@ -234,10 +234,11 @@ def _print_ways_on(job: JobDetails) -> None:
         print_note(
             "a step marked 'not retried' has had its effect; `jobs resume` repeats it unless a later step has run"
         )
-    if job.retry_repeats is not None:
+    if job.retry_risk is not None:
+        print_note(f"`jobs retry` needs --force: {printable(job.retry_risk)}")
+    elif job.retry_repeats is not None:
         alternative = "; `jobs resume` keeps stored results" if job.state == "failed" else ""
-        command = "jobs retry --force" if job.retry_needs_force else "jobs retry"
-        print_note(f"`{command}` would repeat {job.retry_repeats}{alternative}")
+        print_note(f"`jobs retry` would repeat {job.retry_repeats}{alternative}")
 
 
 def _timeline_rows(timeline: list[TimelineEntry]) -> list[tuple[str, ...]]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import re
 import subprocess
-import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -229,13 +228,15 @@ async def test_operator_deals_with_what_was_stored_before_the_page_opened(cluste
 @pytest.mark.parametrize("options", [["--allow-actions", "--state", "sqlite://{folder}/shop.db"]], ids=["actions"])
 async def test_job_shows_its_warning_and_what_a_retry_repeats(cluster, page, tmp_path):
     @script
-    async def stamping(_):
-        await step("stamp", str, time.time())
-        await wait_for_signal("go")
+    async def beating(_):
+        async with asyncio.TaskGroup() as group:
+            heartbeat = group.create_task(asyncio.sleep(3_600))
+            await wait_for_signal("go")
+            heartbeat.cancel()
         raise LookupError(await step("charge", int))
 
     host = await cluster.host(Actor, state=f"sqlite://{tmp_path}/shop.db", discovery="mdns")
-    job = await host.submit(stamping, ACTOR, job_id="o-17")
+    job = await host.submit(beating, ACTOR, job_id="o-17")
     await reach(job, "waiting")
     await job.signal("go")
     [warning] = (await reach(job, "failed")).warnings

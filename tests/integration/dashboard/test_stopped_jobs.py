@@ -64,7 +64,7 @@ async def test_retry_that_discards_a_refund_needs_a_tick(host, page):
     await page.get_by_role("link", name="Runs", exact=True).click()
     await page.get_by_role("button", name="Retry").click()
     dialog = page.get_by_role("dialog")
-    await expect(dialog).to_contain_text("has finished: step 'refund'. Resume continues")
+    await expect(dialog).to_contain_text("It would keep step 'charge', but discard step 'refund'")
     await dialog.get_by_label("Retry it all the same").check()
     await dialog.get_by_role("button", name="Retry").click()
     await reach(job, "waiting")

@@ -1,7 +1,6 @@
 """``zmqagents jobs`` on warnings, and on what a resume or a retry runs again."""
 
 import asyncio
-import time
 from contextlib import suppress
 
 from msgspec.structs import replace
@@ -29,12 +28,14 @@ async def signalled(host, function, job_id="o"):
 
 
 async def test_warning_is_shown_marked_and_counted_and_a_resume_accepts_it(host):
-    async def stamping(_):
-        await step("stamp", str, time.time())
-        await wait_for_signal("go")
+    async def beating(_):
+        async with asyncio.TaskGroup() as group:
+            heartbeat = group.create_task(asyncio.sleep(3_600))
+            await wait_for_signal("go")
+            heartbeat.cancel()
         await step("ship", ship)
 
-    [text] = (await (await signalled(host, stamping)).status()).warnings
+    [text] = (await (await signalled(host, beating)).status()).warnings
     assert f"warning: {text}\n" in await run("jobs show actor/1 o")
     assert (await document("jobs show actor/1 o"))["warnings"] == [{"text": text, "accepted": False}]
     assert "failed, 1 warning" in await run("jobs list")
@@ -116,7 +117,7 @@ async def test_retry_names_the_steps_and_operations_after_the_first_wait(host):
     job = await signalled(host, order)
     announced = (await document("jobs show actor/1 o"))["retry_repeats"]["names"]
     assert [name[:13] for name in announced] == ["step 'charge'", "the submit to", "the signal 'p"]
-    assert "`jobs retry --force` would repeat step 'charge'" in await run("jobs show actor/1 o")
+    assert "`jobs retry` needs --force: it would keep step 'quote'" in await run("jobs show actor/1 o")
     for selection in ("actor/1 o", "--all"):
         assert "would keep step 'quote', but discard step 'charge'" in await run(f"jobs retry {selection}", 1)
     output = await run("jobs retry actor/1 o --force")

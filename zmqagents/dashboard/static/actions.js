@@ -90,15 +90,16 @@ export class Actions {
   repeats(agent, id) {
     const element = Object.assign(document.createElement("p"), { className: "warning", textContent: "Looking for finished steps that would run again…" });
     this.page.server.get(`inspect?${new URLSearchParams({ agent, job: id })}`).then((response) => response.json()).then(({ job }) => {
+      if (job.retry_risk) {
+        element.textContent = `${job.retry_risk[0].toUpperCase()}${job.retry_risk.slice(1)}.`;
+        const label = Object.assign(document.createElement("label"), { className: "check" });
+        render(html`<input type="checkbox" name="force" required> Retry it all the same`, label);
+        return element.after(label);
+      }
       if (!job.retry_repeats) return element.remove();
       const { names, count: total } = job.retry_repeats;
       const others = total > names.length ? ` and ${count(total - names.length)} more` : "";
       element.textContent = `This repeats what has finished: ${names.join(", ")}${others}.${job.state === "failed" ? " Resume continues without that." : ""}`;
-      if (!job.retry_needs_force) return;
-      element.append(" After a retry, the earlier steps still count as done, even if a later one has undone them.");
-      const label = Object.assign(document.createElement("label"), { className: "check" });
-      render(html`<input type="checkbox" name="force" required> Retry it all the same`, label);
-      element.after(label);
     }).catch(() => (element.textContent = "The job can't be read, so it is unknown which finished steps would run again."));
     return element;
   }

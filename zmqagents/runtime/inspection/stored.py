@@ -293,10 +293,9 @@ async def details_of(
     if message.status == "failed" or message.is_stopped:
         details.rerun_names = _rerun_names([entry for entry, _ in history.entries])
     if message.status in ("failed", "cancelled"):
-        with suppress(DamagedRecordError):
-            cut = await read_retry_cut(store, message)
-            details.retry_repeats = repeats_in(cut.discarded)
-            details.retry_needs_force = cut.needs_force
+        cut = await read_retry_cut(store, message)
+        details.retry_repeats = repeats_in(cut.discarded)
+        details.retry_risk = cut.risk or None
     if message.parent is not None:
         agent, _, job_id = split_key(message.parent.key)
         details.parent = agent, job_id

@@ -314,6 +314,51 @@ async def test_retry_needs_force_to_discard_a_refund_and_keep_the_charge(caller)
     assert [kept.name for kept in await job.steps()] == ["charge"]
 
 
+async def test_retry_needs_force_to_keep_a_recorded_call_and_discard_a_step(caller):
+    async def charge(_):
+        return "charged"
+
+    async def calling(agent):
+        await agent.runtime.send_message(script(charge), OTHER)
+        await wait_for_signal("go")
+        raise LookupError(await step("refund", paid, "refund"))
+
+    with pytest.raises(JobError, match=r"would keep .*actor/2.*, but discard step 'refund'"):
+        await (await failed(caller, calling)).retry()
+
+
+async def test_retry_needs_force_to_ship_what_the_job_has_refunded(caller):
+    async def saga(_):
+        try:
+            await step("ship", flaky, "ship")
+        except ConnectionError:
+            await step("refund", paid, "refund")
+            raise
+
+    job = await caller.submit(script(saga), ACTOR)
+    await reach(job, "failed")
+    with pytest.raises(JobError, match=r"force=True.*'ship' would run again, but step 'refund' has followed"):
+        await job.retry()
+    assert await job.retry(force=True)
+
+
+async def test_retry_of_a_batch_needs_no_force(caller):
+    async def batch(_):
+        errors = []
+        for item, failures in (("a", 1), ("b", 0)):
+            try:
+                await step(item, flaky, item, failures)
+            except ConnectionError as error:
+                errors.append(error)
+        if errors:
+            raise ExceptionGroup("some items have failed", errors)
+
+    job = await caller.submit(script(batch), ACTOR)
+    await reach(job, "failed")
+    assert await job.retry()
+    assert (await job.result(), calls["a"], calls["b"]) == ("None", 2, 1)
+
+
 async def test_retry_needs_no_force_if_it_keeps_all_finished_steps_or_none(caller):
     async def keeping(_):
         await step("charge", paid, "charge")

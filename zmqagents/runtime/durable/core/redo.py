@@ -7,7 +7,8 @@ just before the step's end could have left it, which every replay can continue.
 A redo repeats effects on purpose. It asks for ``force=True`` only where it would do more than run some steps again.
 
 A plain ``retry()`` cuts the journal where the job's first wait ended. Nobody has chosen that place, so the retry asks
-for ``force=True`` if there are finished steps on both sides of it.
+for ``force=True`` if there are finished steps on both sides of it, or if it would keep a step that may have
+compensated for the failure.
 """
 
 from __future__ import annotations
@@ -39,33 +40,65 @@ class Cut(NamedTuple):
 
 
 class RetryCut(NamedTuple):
-    """A job's finished work, divided for a plain retry. ``kept`` may be incomplete if nothing is discarded."""
+    """The finished work that a plain retry discards."""
 
-    kept: list[Entry]
     discarded: list[Entry]
-
-    @property
-    def needs_force(self) -> bool:
-        """Whether the retry would discard some finished steps, such as a refund, and keep others."""
-        return bool(self.kept and self.discarded)
+    risk: str
+    """Why the retry needs ``force=True``; empty if it doesn't."""
 
     def check(self, job: DurableMessage) -> None:
         """Raise JobError if the retry needs ``force``."""
-        if self.needs_force:
-            raise JobError(
-                f"{job.label} needs force=True (--force) to be retried: it would keep {_some_of(self.kept)}, but"
-                f" discard {_some_of(self.discarded)}. Use resume to continue a failed job with all its steps, or"
-                " from_step (--from-step) to choose where it restarts"
-            )
+        if self.risk:
+            raise JobError(f"{job.label} needs force=True (--force) to be retried: {self.risk}")
+
+
+def cut_for_retry(job: DurableMessage, entries: Sequence[Entry], *, is_batch: bool) -> RetryCut:
+    """Divide a job's finished work for a plain retry.
+
+    ``is_batch`` says that the job has raised an exception group. The steps after a failure are then other items'.
+    """
+    cut_index = job.entries if job.first_outcome is None else job.first_outcome
+    finished = finished_work(entries)
+    kept = [entry for entry in finished if entry.index < cut_index]
+    discarded = [entry for entry in finished if entry.index >= cut_index]
+    if kept and discarded:
+        risk = (
+            f"it would keep {_some_of(kept)}, but discard {_some_of(discarded)}. Use resume to continue a failed job"
+            " with all its steps, or from_step (--from-step) to choose where it restarts"
+        )
+        return RetryCut(discarded, risk)
+    if is_batch or _is_turn(job, entries):  # a turn's model goes on after a tool's failure
+        return RetryCut(discarded, "")
+    return RetryCut(discarded, _compensation_among(job, entries, kept))
+
+
+def _compensation_among(job: DurableMessage, entries: Sequence[Entry], kept: Sequence[Entry]) -> str:
+    """Describe a kept step, such as a refund, that has followed a failure which the retry discards; else return ""."""
+    for failure in entries:
+        is_discarded = failure.outcome == "failed" and failure.reset_at and not failure.effect
+        if not is_discarded or len(failure.path) > 1 or failure.index in job.rerun:
+            continue
+        for sequel in kept:
+            if sequel.index < failure.reset_at and sequel.follows(failure):
+                return (
+                    f"{label_of(failure)} would run again, but {label_of(sequel)} has followed its failure, and may"
+                    " have compensated for it. Submit a new job, or use from_step (--from-step) to restart it earlier"
+                )
+    return ""
+
+
+def _is_turn(job: DurableMessage, entries: Sequence[Entry]) -> bool:
+    return job.type_name.endswith("ConversationTurn") or any(entry.role == "turn" for entry in entries)
 
 
 def finished_work(entries: Sequence[Entry]) -> list[Entry]:
-    """Select the steps, submits and signals that have had their effect, except those of a clean-up."""
+    """Select the steps, recorded calls, submits and signals that have had their effect, except those of a clean-up."""
     cancelled_at = min((entry.index for entry in entries if entry.kind == "cancel"), default=math.inf)
     return [
         entry
         for entry in entries
-        if (entry.kind == "step" or entry.is_operation) and not entry.is_set_aside
+        if entry.kind == "step" or entry.is_operation or (entry.effect == "call" and not entry.reset_at)
+        if not entry.is_set_aside
         if entry.outcome == "done" or entry.is_final or entry.has_result
         if max(entry.seen[:1], default=-1) < cancelled_at  # only another cancellation repeats the clean-up
     ]
@@ -82,7 +115,7 @@ def cut_at(job: DurableMessage, entries: Sequence[Entry], start: FromStep, *, ha
     ``has_state`` says whether the job's agent has a stored state. Raises JobError if the job has no such step, or is a
     conversation's turn.
     """
-    if job.type_name.endswith("ConversationTurn") or any(entry.role == "turn" for entry in entries):
+    if _is_turn(job, entries):
         raise JobError(
             f"{job.label} is a conversation's turn, which can't be redone from a step: send the message again with"
             f" replaces={job.id!r}"

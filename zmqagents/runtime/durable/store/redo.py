@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from zmqagents.errors import JobError
 from zmqagents.runtime.durable.core.entries import FromStep, outlasts_requeueing
 from zmqagents.runtime.durable.core.message import DurableMessage, encode, encode_body
-from zmqagents.runtime.durable.core.redo import Cut, RetryCut, cut_at, finished_work
+from zmqagents.runtime.durable.core.redo import Cut, RetryCut, cut_at, cut_for_retry
 from zmqagents.runtime.durable.core.transitions import Redone
 from zmqagents.runtime.durable.store.journal_records import (
     current_entries,
@@ -23,8 +23,9 @@ from zmqagents.runtime.durable.store.journal_records import (
     read_all_entries,
     read_journal,
 )
-from zmqagents.runtime.durable.store.storage import required_body_of
+from zmqagents.runtime.durable.store.storage import body_of, required_body_of
 from zmqagents.runtime.schema import MAILBOX, journal_of
+from zmqagents.state.damage import DamagedRecordError
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import RecordStore, Write
 from zmqagents.state.store import read_value
@@ -40,14 +41,15 @@ class Redo(NamedTuple):
 
 async def read_retry_cut(store: RecordStore, job: DurableMessage) -> RetryCut:
     """Read what a retry without ``from_step`` would do to a job's finished work."""
-    if job.first_outcome is None:  # it discards nothing
-        return RetryCut([], [])
-    entries, _ = await read_journal(store, job)
-    finished = finished_work([entry for entry, _ in entries])
-    return RetryCut(
-        kept=[entry for entry in finished if entry.index < job.first_outcome],
-        discarded=[entry for entry in finished if entry.index >= job.first_outcome],
-    )
+    if not job.has_steps:
+        return RetryCut([], "")
+    try:
+        entries, _ = await read_journal(store, job)
+    except DamagedRecordError:  # a retry may be what cuts the damage off; otherwise its attempt reports it
+        return RetryCut([], "")
+    body = body_of(job if job.body else await load_job(store, job.key))
+    is_batch = body is not None and body.exception is not None and body.exception[0].endswith("ExceptionGroup")
+    return cut_for_retry(job, [entry for entry, _ in entries], is_batch=is_batch)
 
 
 async def prepare_redo(store: RecordStore, job: DurableMessage, start: FromStep, now_ms: int, *, force: bool) -> Redo:
