@@ -51,7 +51,8 @@ def _lost_trait(value: Any, copy: Any) -> str:
         return f"class {type(value).__name__}"
     # A zone that knows its offset without a date, such as UTC, has no rules to lose. A ``ZoneInfo`` travels.
     if isinstance(value, (dt.datetime, dt.time)) and value.tzinfo and value.tzinfo.utcoffset(None) is None:
-        return "" if str(value.tzinfo) == str(copy.tzinfo) else "time zone"
+        is_fixed = type(value.tzinfo).__module__.startswith("pytz.")  # its times keep their offset in arithmetic
+        return "" if is_fixed or str(value.tzinfo) == str(copy.tzinfo) else "time zone"
     if isinstance(value, defaultdict) and value.default_factory is not copy.default_factory:
         return "default_factory"
     return "maxlen" if isinstance(value, deque) and value.maxlen != copy.maxlen else ""
@@ -61,5 +62,5 @@ def _is_plain_scalar(value: Any, copy: Any) -> bool:
     """Return whether a library's scalar passes for the standard one, as numpy's numbers and LangChain's texts do."""
     is_container = isinstance(value, (Mapping, list, tuple))
     return not (is_container or isinstance(value, Enum)) and (
-        isinstance(copy, int | float) or repr(value) == repr(copy)
+        isinstance(copy, int | float) or repr(value) == repr(copy) or (type(copy) is str and isinstance(value, str))
     )

@@ -111,7 +111,7 @@ def with_zones(value: Any, tree: Any) -> Any:
         return tuple.__new__(type(value), members.values())
     for step, member in members.items():
         if str(step) in tree:
-            _assign(value, step, member)
+            assign_member(value, step, member)
     return value
 
 
@@ -127,7 +127,7 @@ def _mapping_with_zones(mapping: Mapping[Any, Any], tree: dict[str, Any]) -> Any
     return frozendict(restored) if type(mapping) is frozendict else mapping
 
 
-def _assign(outer: Any, step: Any, member: Any) -> None:
+def assign_member(outer: Any, step: Any, member: Any) -> None:
     """Replace a member without running the class's code, such as validators. The class may be frozen."""
     if isinstance(outer, (list, deque)):
         outer[step] = member

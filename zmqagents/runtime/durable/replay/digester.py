@@ -29,7 +29,7 @@ from autogen_core import AgentId, TopicId
 from zmqagents.runtime.durable.introspection import closure_of, job_variables
 from zmqagents.runtime.durable.replay.layouts import Kind, layouts
 from zmqagents.runtime.serialization.iterators import is_lazy, make_rereadable
-from zmqagents.runtime.serialization.shape import is_ndarray
+from zmqagents.runtime.serialization.shape import is_ndarray, python_scalar
 from zmqagents.runtime.serialization.upgrades.forms import current_form
 
 NOTHING = b"\0"  # the digest of no arguments; an empty one is unknown
@@ -93,6 +93,17 @@ def plain_digest(call: partial[Any], digest: Callable[[bytes], bytes] = digest_o
     return b""
 
 
+def standard_scalar(value: Any) -> Any:
+    """Return the standard value that a replay has for a library's scalar, such as numpy's. Others stay as they are."""
+    if type(value) in PLAIN or isinstance(value, Enum):
+        return value
+    if isinstance(value, str):
+        return str.__str__(value)
+    if isinstance(value, (int, float)):
+        return float(value) if isinstance(value, float) else int(value)
+    return python_scalar(value)
+
+
 def identity_of(function: Any) -> list[Any]:
     """Return objects to compare in place of ``function``, since each use creates a new bound method or closure."""
     if isinstance(function, FunctionType):
@@ -113,6 +124,8 @@ class Digester:
         self.covers_closures = covers_closures
         self.has_foreign_closure = False
         self.has_large_array = False
+        self.has_library_scalar = False
+        """Whether the value may hold something that ``standard_scalar`` changes."""
         self.opaque: list[Any] = []
         self.objects: list[Any] = []
         """The opaque objects among the arguments themselves. A bound method is represented by its object."""
@@ -195,6 +208,7 @@ class Digester:
     def members_of(self, value: Any) -> Any:
         """Convert a value to plain data for msgspec, or add it to ``opaque`` and return None."""
         if isinstance(value, _TEXTUAL):
+            self.has_library_scalar |= issubclass(type(value), (str, int, float))
             return str(value)
         layout = layouts[type(value)]
         if layout is not None and layout.kind is Kind.MODEL:
@@ -216,6 +230,7 @@ class Digester:
         if hasattr(type(value), "SerializeToString"):  # Protobuf
             return value.SerializeToString(deterministic=True)
         if hasattr(type(value), "tolist"):
+            self.has_library_scalar |= not is_ndarray(type(value))
             return self._members_of_array(value)
         self.opaque += identity_of(value)
         self.objects += [value.__self__ if type(value) is MethodType else value]

@@ -7,18 +7,20 @@ one is the same for a value that was stored with the old default. The previous r
 A value that takes a changed default keeps its sparse digest. That is an edit of the code, like one of a default in the
 step's function, and so stops nothing.
 
-Nor does this digest depend on the order of any set, or on how a time zone is represented under keys that aren't texts.
+This digest also ignores what else a replay may change: the order of a set of sets, the class of numpy's numbers, and
+the class of a time zone beside keys that aren't texts.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
+from decimal import Decimal
 from itertools import chain
 from typing import Any
 
 import msgspec
 
-from zmqagents.runtime.durable.replay.digester import PLAIN, Digester, digest_of_encoded
+from zmqagents.runtime.durable.replay.digester import PLAIN, Digester, digest_of_encoded, standard_scalar
 from zmqagents.runtime.durable.replay.layouts import BareInstance, Default, Kind, Layout, layouts, stand_in
 from zmqagents.runtime.serialization.upgrades.forms import current_form
 
@@ -41,7 +43,8 @@ def sparse_digest(
         encode_opaque: Returns what to hash for an opaque object. By default, nothing is hashed.
     """
     try:
-        if digester.encoded and encode_opaque is None and not _needs_sparse_form([value, digester.expanded]):
+        is_stable = digester.encoded and encode_opaque is None and not digester.has_library_scalar
+        if is_stable and not _needs_sparse_form([value, digester.expanded]):
             return b""
         return SparseForm(digester, names_classes=names_classes, encode_opaque=encode_opaque).digest(value)
     except Exception:  # noqa: BLE001 - a cycle, a huge integer, a field that isn't set, or an application's ``==``
@@ -102,6 +105,8 @@ class SparseForm:
             return all(map(self.is_default, layout.members(value), (*layout.defaults, _bare_extra(layout, value))))
         if type(value) in PLAIN and type(default) in PLAIN:
             return bool(value == default) and (type(value) is type(default) or {type(value), type(default)} == _NUMBERS)
+        if type(value) is Decimal and type(default) in _NUMBERS:  # ``price: Decimal = 0`` holds 0 until it is replayed
+            return value == Decimal(str(default))
         if layouts[type(default)] is not None and layouts[type(value)] is not None and default in _EMPTY:
             return value in _EMPTY
         return value is default or self.digest(value) == self.digest(default)
@@ -146,6 +151,8 @@ class SparseForm:
         return sorted(map(self.digest, items))
 
     def _form_of_object(self, value: Any) -> Any:
+        if (scalar := standard_scalar(value)) is not value:
+            return scalar
         expanded = self._digester.expanded
         members = expanded[id(value)][1] if id(value) in expanded else self._digester.fresh().members_of(value)
         if members is None and self._encode_opaque is not None:

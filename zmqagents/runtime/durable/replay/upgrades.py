@@ -6,7 +6,8 @@ A journal holds only the hash of a step's arguments, so the replay has to hash t
 - Up to 0.7.0, our own dataclasses had other forms; see ``serialization/upgrades/forms.py``.
 - Up to 0.9.0, large arrays were hashed as lists, pydantic's iterators as None, and a row's fields as JSON has them; see
   ``serialization/upgrades/conversions.py``.
-- Up to 0.13.0, no sparse digest was stored; see ``sparse.py``. So a replay must guess which fields a class has gained.
+- Up to 0.13.0, no sparse digest was stored; see ``sparse.py``. So a replay must guess which fields a class has gained,
+  and what a replayed result was in its first run.
 
 Up to 0.10.0, entries had no replay scope, and nothing shows which one has made them. ``identities.py`` lets such an
 entry join the replay scope that takes it.
@@ -15,14 +16,17 @@ entry join the replay scope that takes it.
 from __future__ import annotations
 
 import dataclasses
+import datetime as dt
 import hashlib
 import inspect
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
+from decimal import Decimal
 from functools import partial
 from itertools import chain, combinations, islice
 from types import FunctionType
 from typing import Any, TypeAlias
+from zoneinfo import ZoneInfo, available_timezones
 
 from msgspec import Struct
 from pydantic import BaseModel
@@ -40,6 +44,7 @@ from zmqagents.runtime.durable.replay.digester import (
 )
 from zmqagents.runtime.durable.replay.layouts import Default, Kind, layouts, stand_in
 from zmqagents.runtime.durable.replay.sparse import SparseForm
+from zmqagents.runtime.serialization.annotations import contents
 from zmqagents.runtime.serialization.upgrades.conversions import has_conversions, original_of, unconverted
 from zmqagents.runtime.serialization.upgrades.forms import earlier_forms
 
@@ -81,6 +86,60 @@ class _ListingDigester(Digester):
 
     def _members_of_array(self, array: Any) -> Any:
         return array.tolist()
+
+
+# -- replayed results ------------------------------------------------------------------------------------------------
+
+
+def digests_of_library_scalars(args: tuple[Any, ...]) -> Iterator[bytes]:
+    """Yield the digests that these scalar arguments had if some were a library's in the first run, such as numpy's."""
+    for members in (args, map(_float_as_text, args)):
+        yield Digester(None, covers_closures=False).digest([list(members), {}])
+
+
+def digests_before_replay(value: Any, digester: Digester) -> Iterator[bytes]:
+    """Yield the digests that a value may have had when the steps' results in it were the originals."""
+    converters: Iterable[Callable[[Any], Any]] = [_float_as_text, _whole_decimal_as_integer]
+    if not digester.encoded:  # ``Digester._walk`` hashes the ``repr`` of each scalar
+        converters = chain(converters, [_whole_float_as_integer], _zone_converters(value, digester))
+    for convert in converters:
+        rewriting = _WithoutFields(digester, (), convert)
+        with suppress(Exception):  # a cycle, or a field that isn't set
+            yield rewriting.digest(rewriting.without(value))
+
+
+def _float_as_text(value: Any) -> Any:
+    return str(value) if type(value) is float else value  # as numpy's float64 was hashed
+
+
+def _whole_float_as_integer(value: Any) -> Any:
+    return int(value) if type(value) is float and value.is_integer() else value
+
+
+def _whole_decimal_as_integer(value: Any) -> Any:
+    return int(value) if type(value) is Decimal and str(value).isdigit() else value  # as in ``price: Decimal = 0``
+
+
+def _zone_converters(value: Any, digester: Digester) -> Iterator[Callable[[Any], Any]]:
+    """Yield a function for each time zone that a time in the value may have had before it was stored."""
+    inner = contents([value, *(members for _, members in digester.expanded.values())])
+    times = [one for one in inner if type(one) is dt.datetime and one.tzinfo and type(one.tzinfo) is not ZoneInfo]
+    if not times:
+        return
+    yield lambda one: _in_zone(dt.timezone(one.utcoffset()), one) if type(one) is dt.datetime and one.tzinfo else one
+    for zone in map(ZoneInfo, sorted(available_timezones())):
+        if any(_in_zone(zone, one) is not one for one in times[:_MIN_GUESSES]):
+            yield partial(_in_zone, zone)
+
+
+def _in_zone(zone: dt.tzinfo, value: Any) -> Any:
+    """Return a time in this zone if that has the time's offset, and otherwise the value itself."""
+    if type(value) is dt.datetime and value.tzinfo and type(value.tzinfo) is not ZoneInfo:
+        for fold in (0, 1):
+            zoned = value.replace(tzinfo=zone, fold=fold)
+            if zoned.utcoffset() == value.utcoffset():
+                return zoned
+    return value
 
 
 # -- added fields ----------------------------------------------------------------------------------------------------
@@ -151,19 +210,22 @@ class AddedFields:
 
 
 class _WithoutFields(Digester):
-    """Hashes values as if their classes lacked some fields."""
+    """Hashes values as if their classes lacked some fields. ``convert`` is applied to each scalar."""
 
-    def __init__(self, original: Digester, fields: Collection[Field]) -> None:
+    def __init__(
+        self, original: Digester, fields: Collection[Field], convert: Callable[[Any], Any] | None = None
+    ) -> None:
         super().__init__(original.owner, covers_closures=original.covers_closures)
         self._original = original
         self._fields = fields
+        self._convert = convert
 
     def without(self, value: Any) -> Any:
         """Return a copy of the containers and instances in a value, without the fields."""
         cls = type(value)
         layout = layouts[cls]
         if layout is None:
-            return value
+            return value if self._convert is None else self._convert(value)
         if layout.kind is Kind.DICT:
             return {self.without(key): self.without(item) for key, item in value.items()}
         members = [self.without(member) for member in layout.members(value)]

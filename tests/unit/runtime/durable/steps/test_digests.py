@@ -17,6 +17,7 @@ from zoneinfo import ZoneInfo
 
 import httpx
 import msgspec
+import numpy as np
 import openai
 import pydantic
 import pytest
@@ -242,7 +243,7 @@ class Visit(pydantic.BaseModel):
     seats: tuple[int, ...] = ()
     by_room: dict[int, dt.datetime] = {}
     groups: set[frozenset[str]] = set()
-    total: Decimal = Decimal(0)
+    total: Decimal = 0
 
 
 @dataclasses.dataclass
@@ -252,6 +253,8 @@ class Booking:
     seats: list[int] = ()
 
 
+NINE = dt.datetime(2027, 3, 25, 9, tzinfo=BERLIN)
+NINE_WITH_OFFSET = dt.datetime.fromisoformat(NINE.isoformat())
 TIMES = [
     dt.datetime(2027, 10, 31, 2, 30, tzinfo=BERLIN, fold=1),
     dt.datetime(2027, 10, 31, 2, 30, fold=1),  # noqa: DTZ001
@@ -259,6 +262,7 @@ TIMES = [
     dt.datetime(2027, 3, 25, tzinfo=dt.timezone(dt.timedelta(hours=2), "Helsinki")),
 ]
 RESULTS = [
+    *(np.float64(1.5), np.int64(3), np.True_, np.str_("tea"), [np.float64(1.5)], Booking(price=np.float64(1.5))),
     (1, [2.0, (3,)], {"b": 0.1, "a": -0.0}, float("inf")),
     {frozenset("ab"), frozenset("cd"), frozenset("ef")},
     {(1, "a"): Decimal("1.50"), Size.SMALL: {1, "a"}},
@@ -280,6 +284,31 @@ def test_replayed_result_hashes_as_the_original(result):
     replayed = codec.decode_own(codec.encode_own(result)[0], __name__)
     assert matches(stored_now(snapshot(result)), replayed)
     assert digest_of_value(snapshot(result)) == digest_of_value(replayed)
+
+
+@pytest.mark.parametrize(
+    ("original", "replayed", "digest"),
+    [
+        (NINE, NINE_WITH_OFFSET, "55ff1ebd6f135af5"),
+        ({1: NINE}, {1: NINE_WITH_OFFSET}, "ea98cd1a5f5771bb"),
+        (
+            {1: TIMES[2]},
+            {1: pydantic.TypeAdapter(dt.datetime).validate_python("2027-03-25T00:00Z")},
+            "6ef4e5fd6fd81c2f",
+        ),
+        ({1: 2}, {1: 2.0}, "57d394945d46d2e6"),
+        ([0], [Decimal(0)], "0670994c30c6ca1a"),
+        (np.int64(3), 3, "7f80b6f6e1e1640a"),
+        (np.float64(1.5), 1.5, "ac88c86f4774028b"),
+        ([np.float64(1.5)], [1.5], "1df48c6f56a30a16"),
+    ],
+    ids=repr,
+)
+def test_result_that_release_0_13_0_has_stored_inexactly_matches_as_an_argument(original, replayed, digest):
+    stored = Entry("step", (), 0, arguments=bytes.fromhex(digest))
+    assert matches(stored, original)
+    assert matches(stored, replayed)
+    assert not matches(stored, {1: NINE_WITH_OFFSET + dt.timedelta(hours=1)})
 
 
 def test_set_of_sets_has_one_digest_in_any_order():
