@@ -27,6 +27,7 @@ from zmqagents.protocol.members.overlay import FULL_MESH_MAX
 from zmqagents.protocol.wire.codec import MAX_RECORD_BYTES
 from zmqagents.runtime.durable.core.entries import MAX_STEPS
 from zmqagents.runtime.durable.jobs.steps import MAX_NAME_CHARS
+from zmqagents.runtime.durable.replay.effects import MAX_EFFECTS, MAX_HELD_BYTES
 from zmqagents.runtime.durable.replay.journal import MAX_JOURNAL_BYTES
 from zmqagents.runtime.durable.scheduler.fair_shares import WEIGHT_BYTES
 from zmqagents.runtime.durable.scheduler.scheduler import LIMITS
@@ -55,6 +56,9 @@ PER_AGENT, PER_TYPE = LIMITS.max_in_flight_per_agent, LIMITS.max_in_flight
 IDS = "An agent's id with its type, a topic's source, a reminder's name, or the id of a message, job or signal"
 CONSTANTS = {
     "A job's steps, waits and children": [MAX_STEPS, MAX_JOURNAL_BYTES],
+    "A job's submits and signals without ids": [MAX_STEPS],
+    "A job's calls, events and reminders outside steps": [MAX_EFFECTS],
+    "The responses to those calls between two steps": [MAX_HELD_BYTES],
     "A job's signals": [MAX_SIGNALS, MAX_SIGNAL_BYTES],
     "A request for approvers": [MAX_REQUEST_BYTES],
     "A delay": [MAX_DURATION_S],
