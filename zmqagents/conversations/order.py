@@ -22,7 +22,7 @@ from zmqagents.errors import JobError
 from zmqagents.runtime.api.client import ZmqAgentRuntime
 from zmqagents.runtime.api.current_job import postpone
 from zmqagents.runtime.api.jobs import Job, JobStatus
-from zmqagents.runtime.api.replay import GO_AHEAD, new_id
+from zmqagents.runtime.api.replay import GO_AHEAD
 
 UNFINISHED: Final = ("queued", "running", "waiting")
 
@@ -67,7 +67,7 @@ async def wake(jobs: list[Job]) -> None:
     for job in jobs[:1]:
         if _status(job).started is not None:  # else it is a stop that is due anyway
             with suppress(JobError):  # it has just been cancelled
-                await job.signal(GO_AHEAD, signal_id=new_id())  # no replay may skip it
+                await job.signal(GO_AHEAD, signal_id=environment.current.token_hex(16))  # no replay may skip it
 
 
 class TurnOrder:

@@ -10,10 +10,9 @@ from autogen_core.models import UserMessage
 
 from tests.integration.conversations.functions.clerks import Clerk, difference_of, failing_once, outcome_of, submitted
 from tests.integration.conversations.functions.replays import signal_when_suspended
-from tests.integration.conversations.plain import PlainAdapter, PlainAgent, echo
 from tests.support.clusters import eventually, within
 from zmqagents import Retry, durable_sleep, is_replaying, step, wait_for_signal
-from zmqagents.conversations import Conversation, ask, current_turn, host, recorded, tool_call_key
+from zmqagents.conversations import ask, current_turn, recorded, tool_call_key
 from zmqagents.conversations.functions import frameworks
 
 pytestmark = pytest.mark.integration
@@ -392,14 +391,16 @@ async def test_function_is_replaying_until_its_first_new_call(run, clerk):
     assert seen == [False, False, True, True, False]
 
 
-async def test_changed_arguments_get_the_warning_of_a_step(run, clerk):
+async def test_changed_arguments_block_the_job(runtime, clerk):
     clerk.outages["mail"] = 1
 
     async def act(_now):
         return await clerk.run("mail")
 
-    _, [warning] = await run(lambda: recorded("act", act, time.perf_counter()))
-    assert "step 'act' was replayed with other arguments" in warning
+    job = await submitted(runtime, lambda: recorded("act", act, time.perf_counter()))
+    assert "'act' has other arguments" in await difference_of(job)
+    await job.resume(changed="keep")
+    assert (await outcome_of(job), clerk.calls) == (("mail 2", []), ONE_MAIL)
 
 
 async def test_step_that_a_deploy_has_turned_into_a_recorded_call_keeps_its_result(runtime, clerk):
@@ -440,20 +441,3 @@ async def test_called_agent_is_not_recorded_in_its_callers_job(runtime, run, cle
         return [await step("delegate", runtime.send_message, "plan", AgentId("planner", "a")), await clerk.run("mail")]
 
     assert await run(lambda: recorded("research", research)) == ("['plan 1', 'mail 2']", [])
-
-
-@pytest.mark.parametrize("turn_id", ["report", None])
-async def test_submitted_turn_warns_in_a_replay_only_without_an_id(runtime, turn_id):
-    await host(runtime, PlainAgent(echo), adapter=PlainAdapter)
-    chat = Conversation(runtime, "plain", "ann")
-
-    async def handle():
-        await (await chat.submit("Report", turn_id=turn_id)).result()
-        await wait_for_signal("go")
-
-    await signal_when_suspended(job := await submitted(runtime, handle))
-    _, warnings = await outcome_of(job)
-    if turn_id is None:
-        assert "a turn of 'plain' without a turn_id" in warnings[0]
-    else:
-        assert (warnings, len(await chat.history())) == ([], 2)
