@@ -46,7 +46,7 @@ async def test_store_without_records_is_not_migrated(check, engine):
 @pytest.mark.parametrize("release", [WITH_STEPS[0], *soak(*WITH_STEPS[1:])])
 async def test_waiting_jobs_pass(check, release):
     report = await check("host_claims", release, "claims")
-    assert {one["kind"] for one in report["findings"]} == ({"old_journal"} if release == "0.3.0" else set())
+    assert report["findings"] == []
     assert report["passed"] >= len(claims.OUTCOMES)
 
 

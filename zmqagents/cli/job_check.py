@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import shutil
 import signal
@@ -30,7 +31,6 @@ from zmqagents.state import open_store
 from zmqagents.state.urls import url_of
 
 SAMPLE_S = 0.25  # between checks of which handler holds the event loop
-_ADVICE = 'Guard changed steps with `if await patched("name", replaces=["old step"])`, and give new fields defaults.'
 _ROLLBACK_ADVICE = "Before a rollback, let the jobs that took a patch finish, or keep its guard and new branch."
 _HEADINGS = {"error": "error", "note": "note", "unchecked": "not checked"}
 
@@ -44,9 +44,9 @@ async def check_jobs(
     prefix: str,
     timeout_s: float,
     as_json: bool,
-    allows_changed_arguments: bool,
+    verbose: bool,
 ) -> None:
-    """Check the jobs of a store or an export, and print the findings. Raises typer.Exit if a job would break."""
+    """Check the jobs of a store or an export, and print the findings. Raises typer.Exit if a job would stop."""
     async with AsyncExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="zmqagents-")))
         if export is not None:
@@ -59,14 +59,7 @@ async def check_jobs(
         stack.enter_context(redirect_stdout(sys.stderr))  # the application's prints would corrupt --json
         runtime = IsolatedRuntime(open_store(f"{url_of(folder / 'copy.db')}?synchronous=normal"))
         stack.push_async_callback(runtime.close)
-        checker = JobChecker(
-            source,
-            runtime,
-            await runtime.isolate(),
-            timeout_s,
-            conversation_class=ConversationAgent,
-            allows_changed_arguments=allows_changed_arguments,
-        )
+        checker = JobChecker(source, runtime, await runtime.isolate(), timeout_s, conversation_class=ConversationAgent)
         sys.path.insert(0, str(app_dir))
         try:
             await enter_setup(stack, load(setup), runtime, setup)
@@ -74,18 +67,19 @@ async def check_jobs(
             raise
         except (Exception, SystemExit) as error:  # noqa: BLE001 - the application may raise anything
             raise CommandError(f"{setup} has failed, so no job was checked:\n{describe_error(error)}") from None
+        if not verbose:  # a copy's attempt logs what would happen to the job as if it had happened
+            logging.disable()
+            stack.callback(logging.disable, logging.NOTSET)
         with progress("checked") as advance, _interrupting_blockers():
             await checker.run(prefix, advance)
 
-    counts = checker.counts()
+    counts = checker.counts
     groups = sorted(checker.groups.values(), key=lambda group: (group.level, -group.count))
     if as_json:
         print_json({"store": export or name, "jobs": counts.total(), **counts, "findings": list(map(asdict, groups))})
     else:
-        summary = "{passed:,} passed, {broken:,} would break, {unchecked:,} not checked".format_map(counts)
-        advice = sorted(
-            {_ROLLBACK_ADVICE if group.is_rollback else _ADVICE for group in groups if group.level == "error"}
-        )
+        summary = "{passed:,} passed, {broken:,} would stop, {unchecked:,} not checked".format_map(counts)
+        advice = [_ROLLBACK_ADVICE] if any(group.is_rollback for group in groups) else []
         typer.echo("\n\n".join([*map(_paragraph, groups), *advice, f"{counted(counts.total(), 'job')}: {summary}"]))
     if counts["broken"]:
         raise typer.Exit(FAILED)

@@ -244,37 +244,35 @@ def check_jobs(
         str | None, typer.Option(metavar="FILE", help="Read this output of `state export`; - for the standard input.")
     ] = None,
     timeout: Annotated[float, typer.Option(metavar="S", min=0.5, help="Seconds for each replay.")] = 30.0,
-    allow_changed_arguments: Annotated[
-        bool,
-        typer.Option("--allow-changed-arguments", help="Only note changed arguments, unless the step's name repeats."),
-    ] = False,
+    allow_changed_arguments: Annotated[bool, typer.Option("--allow-changed-arguments", hidden=True)] = False,
     app_dir: AppDir = Path(),
     url: StoreUrl = None,
     cluster: Cluster = None,
     as_json: AsJson = False,
     verbose: Verbose = False,
 ) -> None:
-    """Check whether new code would break unfinished jobs.
+    """Report the unfinished jobs that new code would stop.
 
-    Replays each job on a private copy, up to its last stored step or wait. Fails if a stored step is skipped or has
-    other arguments, a value no longer loads, the handler raises, or the job would be blocked for lack of its patch.
+    Replays each job on a private copy, as a worker would, until it would begin new work. Fails if a job would be
+    blocked or stay blocked, its handler is gone or raises during the replay, or a stored value no longer loads.
 
-    It runs no step, sends nothing, joins no cluster and writes nothing to the store. But the setup function and all
-    code outside steps DO run, including `finally` blocks. If the last stored step or wait was removed, so does the
-    code after it. The setup gets default settings, and its calls are refused.
+    It runs no step, sends nothing, joins no cluster and writes nothing to the store. But the setup function and the
+    code outside steps DO run, including `finally` blocks. The code after the last stored step runs only if the replay
+    has yet to reach an earlier one. The setup gets default settings, and its calls are refused.
 
-    To tell an added step from a renamed one, it gives the step a stand-in result: None, then a false and a true dummy.
-    If no job shows that the step was only added, or a wait is new, the check fails: use patched() there.
+    A step with added=True returns None here. If the replay then differs, the job counts as not checked. So do turns of
+    hosted agents, unregistered types, the steps and calls inside an unfinished step, and a replay that times out.
 
-    It counts as not checked: turns of hosted agents, unregistered types, empty journals, steps inside an unfinished
-    step, and what follows a failed step that runs again, a call outside steps or the timeout.
-
-    It misses code that a job has yet to reach, a renamed field with a default, and a changed job_id of a child that
-    isn't awaited. --allow-changed-arguments can't see that a name repeats in a loop which is still at its first item.
+    It doesn't see the code that a job has yet to reach. Cancelled jobs pass, since no difference stops a clean-up.
     """
     from zmqagents.cli import job_check
     from zmqagents.cli.store import StoreTarget
 
+    if allow_changed_arguments:
+        raise typer.BadParameter(
+            "--allow-changed-arguments was removed, since changed arguments now block a job. Give each step whose"
+            " stored result should stand step.options(compare=False)"
+        )
     if export is not None and url:
         raise typer.BadParameter("pass either --export or --state")
     target = StoreTarget(url, cluster)
@@ -286,7 +284,7 @@ def check_jobs(
         prefix=prefix,
         timeout_s=timeout,
         as_json=as_json,
-        allows_changed_arguments=allow_changed_arguments,
+        verbose=verbose,
     )
     run(work, as_json=as_json, verbose=verbose)
 

@@ -20,7 +20,6 @@ V2 = "-v2" if IS_NEW else ""
 MAILER = AgentId("mailer", "ann")
 WORKFLOWS = {}
 hanging = set()
-undeployed = set()
 
 
 class Receipt(BaseModel):
@@ -135,9 +134,9 @@ async def running_beside_others(agent):
     await asyncio.gather(step("slow", asyncio.Event().wait), running(agent))
 
 
-@workflow("error:undecided")
+@workflow()
 async def cancelled(agent):
-    await steps(*"x" if IS_NEW else "")  # a cancelled job would end here, without its clean-up
+    await steps(*"x" if IS_NEW else "")  # no difference stops a clean-up
     try:
         await steps("reserve")
         await wait_for_signal("paid")
@@ -154,57 +153,74 @@ async def stubborn(agent):
     await asyncio.gather(*effects, agent.send_message("undo", MAILER), return_exceptions=True)
 
 
+@workflow()
+async def calling(agent):
+    await agent.send_message("hello", MAILER)
+    await agent.runtime.remind(MAILER, "later", in_s=3_600)
+
+
+@workflow()
+async def calling_now(agent):
+    await steps("a")
+    await agent.send_message("hang", MAILER)
+
+
+@workflow()
+async def without_steps(agent):
+    await hang(agent)
+
+
 # -- changes -------------------------------------------------------------------------------------------------------
 
 
-@workflow("error:skipped")
+@workflow("error:path")
 async def renamed_first(agent):
     await steps("a" + V2, "b", "c")
 
 
-@workflow("error:skipped")
+@workflow("error:path")
 async def renamed_middle(agent):
     await steps("a", "b" + V2, "c")
 
 
-@workflow("error:skipped")
+@workflow("error:path")
 async def renamed_last(agent):
     await steps("a", "b", "c" + V2)
 
 
-@workflow("error:undecided")
+@workflow("error:path")
 async def renamed_while_running(agent):
     await steps("a" + V2, "b" + V2)
     work("after the last outcome")
     await step("slow", hang, agent)
 
 
-@workflow("error:skipped")
+@workflow("error:path")
 async def renamed_in_loop(agent):
     for number in range(5):
         assert await step("page" + V2, work, number) == {"id": number}
 
 
-@workflow("error:skipped")
+@workflow("error:path")
 async def renamed_in_gather(agent):
     await asyncio.gather(steps("a" + V2), steps("b", "c"))
 
 
-@workflow("error:undecided")
+@workflow("error:path")
 async def renamed_wait(agent):
     await steps("a")
     await durable_sleep("trial" + V2, 3_600)
 
 
-@workflow("error:skipped")
+@workflow("error:path")
 async def removed(agent):
     await steps(*"b" if IS_NEW else "ab")
 
 
-@workflow("error:skipped")
+@workflow("error:path")
 async def removed_while_running(agent):
-    await steps(*"" if IS_NEW else "x")
-    await running(agent)
+    await steps(*"ab" if IS_NEW else "xab")
+    await step("slow", hang, agent)
 
 
 @workflow()
@@ -212,74 +228,49 @@ async def reordered(agent):
     await steps(*"ba" if IS_NEW else "ab")
 
 
-@workflow("note:added")
-async def added_first(agent):
-    if IS_NEW and await step("fraud", work):
-        raise ValueError("rejected")
-    await steps("a")
-
-
-@workflow("note:before_wait")
+@workflow("error:path")
 async def added_last(agent):
     await steps(*"ab" if IS_NEW else "a")
 
 
-@workflow("note:added")
+@workflow("error:path")
 async def added_while_running(agent):
     await steps(*"x" if IS_NEW else "")
     await running(agent)
 
 
-@workflow("note:added")
-async def added_and_needed(agent):
-    if not IS_NEW or (await step("fraud", work))["score"] < 1:
-        await steps("a")
-
-
-@workflow("note:added")
-async def added_after_gather_while_running(agent):
-    await gathered(agent)
-    await added_while_running(agent)
-
-
-@workflow("error:undecided")
-async def added_and_parsed(agent):
-    if not IS_NEW or Receipt.model_validate(await step("fraud", work)):
-        await steps("a")
-
-
-@workflow("error:skipped")
-async def added_and_renamed(agent):
-    if IS_NEW and (await step("fraud", work)).score > 80:
+@workflow("note:added_step")
+async def marked_as_added(agent):
+    if IS_NEW and await step.options(added=True)("fraud", work):
         raise ValueError("rejected")
-    await step("b", work, await steps("a" + V2))
+    await steps("a")
 
 
-@workflow("error:other_arguments note:added")
-async def added_to_an_argument(agent):
-    await step("charge", work, 90 + (await step("tax", work) if IS_NEW else 0))
+@workflow("unchecked:added_step")
+async def marked_as_added_and_needed(agent):
+    if not IS_NEW or (await step.options(added=True)("fraud", work))["score"] < 1:
+        await steps("a")
 
 
-@workflow("unchecked:undecided")
-async def added_before_the_last_step(agent):
-    """Bob's job gets further than Ann's, and shows that the step is no renamed one."""
-    await steps(*"xa" if IS_NEW else "a")
-    if agent.id.key == "ann":
-        await step("slow", hang, agent)
-
-
-@workflow("error:other_arguments")
+@workflow("error:arguments")
 async def other_arguments(agent):
     await step("a", work, V2)
 
 
-@workflow("error:other_message")
+@workflow("error:message")
 async def other_message(agent):
     await (await agent.runtime.submit("hello" + V2, MAILER)).result()
 
 
-@workflow(unchanged="note:other_arguments")
-async def warned(agent):
+@workflow("error:path")
+async def added_call(agent):
+    await steps("a")
+    if IS_NEW:
+        await agent.send_message("hello", MAILER)
+
+
+@workflow(unchanged="error:arguments")
+async def blocked(agent):
     await step("a", work, uuid.uuid4().hex)
     await wait_for_signal("again")
 
@@ -300,6 +291,9 @@ async def raising(agent):
     await step("b", work, (await step("a", work))["id" + V2])
 
 
+# -- what can't be checked -----------------------------------------------------------------------------------------
+
+
 @workflow("unchecked:timeout")
 async def slow(agent):
     await asyncio.sleep(3_600 * IS_NEW)
@@ -310,40 +304,9 @@ async def blocking(agent):
     time.sleep(3_600 * IS_NEW)  # noqa: ASYNC251
 
 
-# -- what can't be checked -----------------------------------------------------------------------------------------
-
-
-@workflow(unchanged="unchecked:call")
-async def calling(agent):
-    await agent.send_message("hello", MAILER)
-
-
 @workflow(unchanged="unchecked:inner_steps")
 async def nested(agent):
     await step("outer", running, agent)
-
-
-@workflow(unchanged="unchecked:rerun")
-async def retried_after_report(agent):
-    try:
-        await step("ship", fail)
-    finally:
-        await steps("report")
-
-
-@workflow(unchanged="unchecked:unreached")
-async def added_by_an_earlier_deploy(agent):
-    is_first_attempt = agent.id.type in undeployed
-    await steps(*"a" if is_first_attempt else "xa")
-    if is_first_attempt:
-        undeployed.remove(agent.id.type)
-        raise ConnectionError
-    await step("slow", hang, agent)
-
-
-@workflow(unchanged="unchecked:empty")
-async def without_steps(agent):
-    await hang(agent)
 
 
 @concurrency(per_agent=1)
@@ -372,6 +335,9 @@ class Mailer(RoutedAgent):
     @message_handler
     async def on_text(self, message: str, ctx: MessageContext) -> None:
         work(message)
+        if message == "hang":
+            hanging.add(ctx.sender.type)
+            await asyncio.Event().wait()
 
 
 async def setup(runtime):
@@ -408,15 +374,10 @@ async def fill_and_crash(url):
     runtime = ZmqAgentRuntime(cluster=uuid.uuid4().hex, discovery="none", listen="loopback", state=url)
     await setup(runtime)
     retry = Retry(attempts=2, backoff_s=3_600)
-    await until_at_rest(await runtime.submit("tea", AgentId("added_before_the_last_step", "bob")))
-    undeployed.add(early := "added_by_an_earlier_deploy")
-    await runtime.submit("tea", AgentId(early, "ann"), job_id="o-1", retry=Retry(backoff_s=0.001))
-    while early not in hanging:  # noqa: ASYNC110
-        await asyncio.sleep(0.02)
     jobs = {name: await runtime.submit("tea", AgentId(name, "ann"), job_id="o-1", retry=retry) for name in WORKFLOWS}
     await asyncio.gather(*map(until_at_rest, jobs.values()))
     await jobs["cancelled"].cancel()
-    await jobs["warned"].signal("again")
+    await jobs["blocked"].signal("again")
     await asyncio.gather(*map(until_at_rest, jobs.values()))
     os._exit(0)
 

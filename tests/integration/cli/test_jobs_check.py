@@ -1,4 +1,4 @@
-"""``zmqagents jobs check`` finds what a deploy would break, and runs, sends and writes nothing."""
+"""``zmqagents jobs check`` finds what a deploy would stop, and runs, sends and writes nothing."""
 
 import asyncio
 import linecache
@@ -50,12 +50,12 @@ def unchanged(store):
 
 @pytest.fixture(scope="module")
 def changed(store):
-    return check("--state", store, "--json", "--timeout", "3", DEPLOYED="1")
+    return check("--state", store, "--json", "--timeout", "5", DEPLOYED="1")
 
 
 @pytest.mark.parametrize("workflow", WORKFLOWS)
-def test_unchanged_code_has_no_error(unchanged, workflow):
-    assert (unchanged.status, kinds_of(unchanged, workflow)) == (0, WORKFLOWS[workflow][2])
+def test_unchanged_code_stops_no_further_job(unchanged, workflow):
+    assert kinds_of(unchanged, workflow) == WORKFLOWS[workflow][2]
 
 
 @pytest.mark.parametrize("workflow", WORKFLOWS)
@@ -65,7 +65,7 @@ def test_change_is_found(changed, workflow):
 
 def test_every_unfinished_job_is_counted(unchanged):
     counts = [unchanged.document[name] for name in ("jobs", "broken", "unchecked")]
-    assert (counts, unchanged.stderr) == ([len(WORKFLOWS) + 2, 0, 6], "")  # with a child, and Bob's job
+    assert (counts, unchanged.stderr) == ([len(WORKFLOWS) + 1, 1, 1], "")  # with a child
 
 
 @pytest.mark.parametrize("workflow", ["renamed_in_loop", "renamed_wait", "other_arguments", "raising"])
@@ -74,9 +74,15 @@ def test_finding_names_the_changed_line(changed, workflow):
     assert "V2" in linecache.getline(finding["file"], finding["line"])
 
 
-def test_changed_arguments_can_be_allowed(store):
-    ended = check("other_arguments/", "--state", store, "--allow-changed-arguments", DEPLOYED="1")
-    assert (ended.status, ended.stdout.split()[0]) == (0, "note")
+def test_added_step_fails_no_check(store):
+    ended = check("marked_as_added", "--state", store, DEPLOYED="1")
+    assert (ended.status, ended.stdout.splitlines()[-1]) == (0, "2 jobs: 1 passed, 0 would stop, 1 not checked")
+
+
+def test_removed_option_names_the_upgrade_step(store):
+    ended = check("--state", store, "--allow-changed-arguments")
+    assert (ended.status, ended.stdout) == (2, "")
+    assert "step.options(compare=False)" in ended.stderr
 
 
 @pytest.mark.real_start
@@ -85,8 +91,8 @@ def test_export_is_checked(store, tmp_path):
     (file := tmp_path / "backup.jsonl").write_text(export)
     ended = check("renamed_last/", "--export", str(file), DEPLOYED="1")
     assert (ended.status, file.read_text()) == (1, export)
-    assert "step 'c' is stored but skipped, and step 'c-v2' would run instead" in ended.stdout
-    assert ended.stdout.endswith("0 passed, 1 would break, 0 not checked\n")
+    assert "step 'c-v2' would run, but the replay has not reached step 'c'" in ended.stdout
+    assert ended.stdout.endswith("0 passed, 1 would stop, 0 not checked\n")
 
 
 def test_store_and_cluster_of_the_environment_are_untouched(engine_url):
@@ -96,7 +102,7 @@ def test_store_and_cluster_of_the_environment_are_untouched(engine_url):
         environment = {"ZMQAGENTS_STATE": engine_url, "ZMQAGENTS_SEEDS": endpoint, "BROKER_URL": endpoint}
         ended = check("--json", setup="setup_with_own_runtime", **environment)
         assert not select.select([seed], [], [], 0)[0]
-    assert (ended.status, ended.document["jobs"]) == (0, len(WORKFLOWS) + 2)
+    assert (ended.status, ended.document["jobs"]) == (1, len(WORKFLOWS) + 1)
     assert contents_of(engine_url) == before
 
 

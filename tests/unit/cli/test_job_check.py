@@ -1,199 +1,427 @@
-"""The check of stored jobs, on many jobs of one agent. ``test_jobs_check.py`` has each kind of change."""
+"""The verdicts of the check of stored jobs, compared with what a worker with the new code then does."""
 
 import asyncio
+from contextlib import suppress
 from dataclasses import make_dataclass
+from itertools import count
 
 import pytest
-from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
+from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, TypeSubscription, message_handler, rpc
 
-from zmqagents import Retry, concurrency, patched, step, wait_for_signal
+from zmqagents import Retry, concurrency, durable_sleep, patched, step, wait_for_job, wait_for_signal
 from zmqagents.conversations.hosting.agent import ConversationAgent
 from zmqagents.runtime.job_check.checker import JobChecker
 from zmqagents.runtime.job_check.isolation import IsolatedRuntime
 from zmqagents.state import open_store
 from zmqagents.testing import AgentCluster
 
+pytestmark = pytest.mark.filterwarnings("ignore::zmqagents.testing.ReplayWarning")
+
 Order = make_dataclass("Order", [("item", str)])
+SHOP, MAILER = AgentId("shop", "ann"), AgentId("mailer", "ann")
+HOUR_S = 3_600
+effects = []
 
 
-def shop(*names, message_class=Order):
+def work(value=None):
+    effects.append(value)
+    return value
+
+
+def fail():
+    raise ConnectionError(work("no courier"))
+
+
+class Mailer(RoutedAgent):
+    @message_handler
+    async def on_text(self, message: str, ctx: MessageContext) -> None:
+        work(message)
+
+
+def shop(code, message_class=Order):
+    """Return a class whose handler runs ``code``, and then waits."""
+
     class Shop(RoutedAgent):
+        sold = 0
+
         @rpc
         async def on_order(self, message: message_class, ctx: MessageContext) -> None:
-            for name in names:
-                await step(name, asyncio.sleep, 0)
-            await wait_for_signal("packed")
+            if await code(self) != "return":
+                await wait_for_signal("packed")
+                work("after the wait")
+
+        async def save_state(self):
+            return {"sold": self.sold}
+
+        async def load_state(self, state):
+            self.sold = state["sold"]
 
     return Shop
 
 
-def running(code):
-    class Shop(RoutedAgent):
-        @rpc
-        async def on_order(self, message: Order, ctx: MessageContext) -> None:
-            await code(self)
-            await wait_for_signal("packed")
-
-    return Shop
+async def host(runtime, cls, agent_type="shop"):
+    await runtime.register_factory(agent_type, lambda: cls("Sells tea"), expected_class=cls)
+    await Mailer.register(runtime, "mailer", lambda: Mailer("Sends mail"))
+    await runtime.add_subscription(TypeSubscription("news", "mailer"))
 
 
-@pytest.fixture
-async def groups_of(tmp_path):
-    """Leaves three jobs of the class ``old`` unfinished, and returns the groups of a check with the class ``new``."""
+class Scene:
+    """A worker whose code can be replaced, and the check of its store."""
 
-    async def groups_of(old, new, agent_type="shop", **options):
-        await old.register(worker, "shop", lambda: old("old"))
-        for _ in range(3):
-            await worker.submit(Order("tea"), AgentId("shop", "ann"), retry=Retry(backoff_s=3_600))
-        await cluster.advance(0)
-        source, runtime = open_store(cluster.store), IsolatedRuntime(open_store(f"sqlite://{tmp_path}/copy.db"))
-        checker = JobChecker(
-            source, runtime, await runtime.isolate(), timeout_s=30, conversation_class=ConversationAgent, **options
-        )
+    def __init__(self, cluster, worker, folder):
+        self.cluster, self.worker, self.code = cluster, worker, None
+        self._copies = (f"sqlite://{folder}/copy{number}.db?synchronous=normal" for number in count())
+
+    async def start(self, code, jobs=1):
+        self.code = code
+        cls = shop(lambda agent: self.code(agent))  # noqa: PLW0108 - the code changes
+        await cls.register(self.worker, "shop", lambda: cls("Sells tea"))
+        await Mailer.register(self.worker, "mailer", lambda: Mailer("Sends mail"))
+        await self.worker.add_subscription(TypeSubscription("news", "mailer"))
+        for _ in range(jobs):
+            self.job = await self.worker.submit(Order("tea"), SHOP, retry=Retry(attempts=2, backoff_s=HOUR_S))
+        await self.cluster.advance(0)
+
+    async def deploy(self, code):
+        """Let the job go on with this code, and return whether it is blocked then."""
+        self.code = code
+        if (await self.job.status()).state != "waiting":
+            await self.replay_if_blocked()
+        await self.job.signal("packed")
+        await self.cluster.advance(4 * HOUR_S)
+        return await self.is_blocked()
+
+    async def replay_if_blocked(self):
+        if await self.is_blocked():
+            await self.job.resume()
+
+    async def is_blocked(self):
+        return ((await self.job.status()).last_error or "").startswith("blocked:")
+
+    async def check(self, cls, agent_type="shop"):
+        """Return the groups of a check, which must have no effect."""
+        before = list(effects), await self.job.status()
+        source, runtime = open_store(self.cluster.store), IsolatedRuntime(open_store(next(self._copies)))
+        checker = JobChecker(source, runtime, await runtime.isolate(), 30, conversation_class=ConversationAgent)
         try:
-            await runtime.register_factory(agent_type, lambda: new("new"), expected_class=new)
+            await host(runtime, cls, agent_type)
             await checker.run("shop/", bool)
         finally:
             await runtime.close()
             await source.close()
-        assert checker.counts().total() == 3
+        assert checker.counts.total() > 0
+        assert (effects, await self.job.status()) == before
         return list(checker.groups.values())
 
-    async with AgentCluster() as cluster, cluster.runtime(state=cluster.store) as worker:
-        yield groups_of
+    async def verdict(self, code):
+        return " ".join(f"{group.level}:{group.kind}" for group in await self.check(shop(code)))
 
 
 @pytest.fixture
-def check(groups_of):
-    """Checks three waiting jobs with an agent class, and returns each group's level, kind and count."""
-
-    async def check(cls, agent_type="shop"):
-        return [(one.level, one.kind, one.count) for one in await groups_of(shop("charge"), cls, agent_type)]
-
-    return check
+async def scene(tmp_path):
+    effects.clear()
+    async with AgentCluster() as cluster, cluster.runtime(state=cluster.store) as worker:
+        yield Scene(cluster, worker, tmp_path)
 
 
-async def test_equal_findings_form_one_group(check):
-    assert await check(shop("pay")) == [("error", "skipped", 3)]
+# -- pieces of handlers --------------------------------------------------------------------------------------------
 
 
-async def test_rate_limit_delays_no_replay(check):
-    assert await check(concurrency(per_minute=1, per_agent=1)(shop("charge"))) == []
-
-
-async def test_removed_handler_is_an_error(check):
-    assert await check(shop(message_class=int)) == [("error", "no_handler", 3)]
-
-
-async def test_message_with_a_new_required_field_is_an_error(check):
-    changed = make_dataclass("Order", [("item", str), ("count", int)])
-    assert await check(shop("charge", message_class=changed)) == [("error", "unreadable", 3)]
-
-
-async def test_unregistered_type_is_not_checked(check):
-    assert await check(shop(), "other") == [("unchecked", "not_hosted", 3)]
-
-
-async def test_turns_are_not_checked(check):
-    assert await check(ConversationAgent) == [("unchecked", "turn", 3)]
-
-
-# -- changed arguments ---------------------------------------------------------------------------------------------
-
-
-def asking(*calls):
-    """A class whose handler runs a step for each "name argument", all at one line."""
+def do(*pieces):
+    """Return code that runs the pieces in order. A string is a step, as "name" or "name argument"."""
 
     async def code(agent):
-        for name, argument in map(str.split, calls):
-            await step(name, str, argument)
+        result = None
+        for piece in pieces:
+            result = await (run(*piece.split())(agent) if isinstance(piece, str) else piece(agent))
+        return result
 
-    return running(code)
+    return code
 
 
-def submitting(*prompts):
+def run(name, argument=None, **options):
+    return lambda agent: step.options(**options)(name, work, argument)
+
+
+def together(*pieces):
+    return lambda agent: asyncio.gather(*(do(piece)(agent) for piece in pieces))
+
+
+def call(text):
+    return lambda agent: agent.send_message(text, MAILER)
+
+
+def publish(text):
+    return lambda agent: agent.publish_message(text, TopicId("news", "ann"))
+
+
+def moved(text):
+    return lambda agent: step.options(compare=False)("announce", publish(text), agent)
+
+
+def remind(text, **timing):
+    return lambda agent: agent.runtime.remind(MAILER, text, **timing)
+
+
+def submit(text):
+    return lambda agent: agent.runtime.submit(text, MAILER, in_s=HOUR_S)
+
+
+def sleep(name, duration_s):
+    return lambda agent: durable_sleep(name, duration_s)
+
+
+def guarded(new, old, replaces=()):
     async def code(agent):
-        for prompt in prompts:
-            await agent.runtime.submit(prompt, AgentId("writer", "ann"), in_s=3_600)
+        await do(new if await patched("billing", replaces=replaces) else old)(agent)
 
-    return running(code)
+    return code
 
 
-async def test_error_for_changed_arguments_names_the_option(groups_of):
-    [group] = await groups_of(asking("draft kindly"), asking("draft briefly"))
-    assert (group.level, group.kind) == ("error", "other_arguments")
-    assert group.text.endswith("pass --allow-changed-arguments")
+def timed(piece):
+    async def code(agent):
+        async with asyncio.timeout(24 * HOUR_S):
+            await piece(agent)
+
+    return code
+
+
+def ship(agent):
+    return step("ship", fail)
+
+
+async def try_to_ship(agent):
+    with suppress(ConnectionError):
+        await ship(agent)
+
+
+def refunding(*, reraises):
+    async def code(agent):
+        try:
+            await ship(agent)
+        except ConnectionError:
+            await step("refund", work)
+            if reraises:
+                raise
+
+    return code
+
+
+async def unlocking(agent):
+    await do(call("lock"), "a")(agent)
+    try:
+        await ship(agent)
+    finally:
+        await call("unlock")(agent)
+
+
+async def await_child(agent):
+    await wait_for_job(await submit("a")(agent))
+
+
+async def give_up(agent):
+    return "return"
+
+
+async def crash(agent):
+    raise KeyError("id")
+
+
+async def fail_outside_steps(agent):
+    fail()
+
+
+async def sell(agent):
+    agent.sold += 1
+
+
+def sell_in_step(agent):
+    return step("sell", sell, agent)
+
+
+# -- the check and a worker agree ----------------------------------------------------------------------------------
+
+DEPLOYS = {
+    "unchanged": (do("a", call("x"), publish("x"), remind("x", in_s=HOUR_S), submit("x"), try_to_ship, "b"), None, ""),
+    "changed arguments": (do("a kindly"), do("a briefly"), "error:arguments"),
+    "changed arguments, not compared": (do("a kindly"), run("a", "briefly", compare=False), ""),
+    "shifted items": (do("send a", "send b"), do("send b"), "error:path"),
+    "renamed step": (do("a", "b"), do("a", "c"), "error:path"),
+    "removed step": (do("a", "b"), do("b"), "error:path"),
+    "added step": (do("a"), do("x", "a"), "error:path"),
+    "added step before the wait": (do("a"), do("a", "x"), "error:path"),
+    "step marked as added": (do("a"), do(run("x", added=True), "a"), "note:added_step"),
+    "added step removed again": (do(run("x", added=True), "a"), do("a"), ""),
+    "added step with other arguments": (run("x", 1, added=True), run("x", 2, added=True), "error:arguments"),
+    "renamed step before an added one": (do("a"), do("b", run("x", added=True)), "error:path"),
+    "reordered steps": (do("a", "b"), do("b", "a"), ""),
+    "renamed wait": (sleep("trial", HOUR_S), sleep("grace", HOUR_S), "error:path"),
+    "removed sleep": (do(sleep("pause", 0), "a"), do("a"), ""),
+    "changed call": (call("a"), call("b"), "error:message"),
+    "added call": (do("a"), do(call("a"), "a"), "error:path"),
+    "removed call": (do(call("a"), "a"), do("a"), "error:path"),
+    "changed submit": (submit("a"), submit("b"), "error:message"),
+    "added submit": (do("a"), do("a", submit("a")), "error:path"),
+    "reordered submits": (do(submit("a"), submit("b")), do(submit("b"), submit("a")), ""),
+    "awaited child": (await_child, None, ""),
+    "added event": (do("a"), do(publish("a"), "a"), ""),
+    "changed event": (do(publish("a"), "a"), do(publish("b"), "a"), "error:message"),
+    "moved event": (do(publish("a"), "a"), do(moved("b"), "a"), ""),
+    "added reminder": (do("a"), do(remind("a", in_s=HOUR_S), "a"), "error:path"),
+    "added periodic reminder": (do("a"), do(remind("a", every_s=24 * HOUR_S), "a"), ""),
+    "patch": (do("charge"), guarded("pay", "charge", ["charge"]), ""),
+    "deleted guard": (guarded("pay", "charge", ["charge"]), do("pay"), ""),
+    "rollback": (guarded("pay", "charge"), do("charge"), "error:path"),
+    "rollback of a replaced step": (guarded("pay", "charge", ["charge"]), do("charge"), "error:patch"),
+    "rollback after a failed step": (guarded(ship, "charge", ["charge"]), do("charge"), "error:patch"),
+    "early return": (do("a", "b"), do("a", give_up), "error:path"),
+    "exception": (do("a", "b"), do("a", crash), "error:raises"),
+    "change in a step": (sell_in_step, None, ""),
+    "change outside steps": (do("a"), do(sell, "a"), "error:change_repeated"),
+    "timeout around the open wait": (sleep("trial", HOUR_S), timed(sleep("trial", HOUR_S)), "note:timeout"),
+    "concurrent": (together("a", do("b", "c"), call("x")), None, ""),
+    "concurrent, reordered": (together("send a", "send b"), together("send b", "send a"), ""),
+    "concurrent, changed arguments": (together("a 1", "b"), together("a 2", "b"), "error:arguments"),
+    "retried": (do("a", ship), do("a", "ship"), ""),
+    "retried, failed step renamed": (do("a", ship), do("a", "send"), ""),
+    "retried, finished step renamed": (do("a", ship), do("b", ship), "error:path"),
+    "retried after the last step": (do("a", fail_outside_steps), None, ""),
+    "retried after the last step and a call": (do("a", call("x"), fail_outside_steps), None, ""),
+    "retried, changed submit": (do("a", submit("a"), ship), do("a", submit("b"), ship), "error:message"),
+    "retried after an unlock": (unlocking, None, "error:undone"),
+    "blocked after a refund": (refunding(reraises=True), None, "error:compensation"),
+    "freed after a refund": (refunding(reraises=True), refunding(reraises=False), "note:freed"),
+    "blocked under a timeout": (timed(await_child), None, "error:timeout"),
+    "freed from a timeout": (timed(await_child), await_child, "note:freed"),
+}
+SLOW_DEPLOYS = {
+    "concurrent, renamed": (together("a", do("b", "c")), together("x", do("b", "c")), "error:path"),
+}
 
 
 @pytest.mark.parametrize(
-    ("old", "new"),
+    ("old", "new", "verdict"),
     [
-        (asking("draft kindly", "send a", "send b"), asking("draft briefly", "send a", "send b")),
-        (submitting("kindly"), submitting("briefly")),
+        *(pytest.param(*deploy, id=name) for name, deploy in DEPLOYS.items()),
+        *(pytest.param(*deploy, id=name, marks=pytest.mark.slow) for name, deploy in SLOW_DEPLOYS.items()),
     ],
-    ids=["step", "submit"],
 )
-async def test_allowed_change_of_arguments_is_a_note(groups_of, old, new):
-    [group] = await groups_of(old, new, allows_changed_arguments=True)
-    assert group.level == "note"
-    assert "strict_replay stops such a job" in group.text
+async def test_check_reports_the_jobs_that_a_worker_blocks(scene, old, new, verdict):
+    await scene.start(old)
+    assert await scene.verdict(new or old) == verdict
+    assert await scene.deploy(new or old) == verdict.startswith("error")
+
+
+@pytest.fixture
+async def blocked(scene):
+    await scene.start(do("a kindly", "b"))
+    assert await scene.deploy(do("a briefly", "b"))
+    return scene
 
 
 @pytest.mark.parametrize(
-    ("old", "new"),
-    [
-        (asking("send a", "send b"), asking("send c", "send b")),
-        (asking("send a", "send b"), asking("send a", "send c")),
-        (asking("draft kindly", "send a", "send b"), asking("draft briefly", "send b", "send a")),
-        (asking("send b"), asking("send a", "send b")),
-        (submitting("a", "b"), submitting("c", "b")),
-    ],
-    ids=["first", "last", "after an allowed change", "only in the new code", "submit"],
+    ("new", "verdict"), [(do("a kindly", "b"), "note:freed"), (do("a kindly", "c"), "error:path")], ids=["yes", "no"]
 )
-async def test_changed_arguments_stay_an_error_if_the_name_repeats(groups_of, old, new):
-    [group] = [one for one in await groups_of(old, new, allows_changed_arguments=True) if one.level == "error"]
-    assert "repeats, so it may get another item's outcome" in group.text
+async def test_check_tells_whether_a_blocked_job_would_continue(blocked, new, verdict):
+    assert await blocked.verdict(new) == verdict
+    assert await blocked.deploy(new) == verdict.startswith("error")
 
 
-async def test_equal_submits_in_another_order_are_no_finding(groups_of):
-    assert await groups_of(submitting("a", "b", "c"), submitting("b", "c", "a")) == []
+async def test_job_that_stays_blocked_is_told_from_one_that_would_stop(blocked):
+    blocked.code = do("a kindly", "b")
+    await blocked.worker.submit(Order("tea"), SHOP)
+    await blocked.cluster.advance(0)
+    groups = await blocked.check(shop(do("a briefly", "b")))
+    assert sorted(group.text.startswith("the job is blocked already") for group in groups) == [False, True]
 
 
-@pytest.mark.parametrize("new", [submitting("c", "a", "b"), submitting("b", "c")], ids=["inserted", "removed"])
-async def test_shifted_submits_are_an_error(groups_of, new):
-    groups = await groups_of(submitting("a", "b"), new, allows_changed_arguments=True)
-    assert ("error", "shifted_messages") in [(group.level, group.kind) for group in groups]
+@pytest.mark.parametrize(
+    ("changed", "new", "verdict"),
+    [
+        ("keep", do("a briefly", "c"), ""),
+        ("run", do("a briefly", "c"), ""),
+        ("keep", do("a briefly", "x", "b"), "error:added"),
+    ],
+    ids=["keep", "run", "keep an added step"],
+)
+async def test_check_applies_a_pending_decision(blocked, changed, new, verdict):
+    await blocked.worker.close()
+    async with blocked.cluster.runtime(state=blocked.cluster.store) as operator:
+        blocked.job = operator.job(SHOP, blocked.job.id)
+        await blocked.job.resume(changed=changed)
+        assert await blocked.verdict(new) == verdict
+        await host(operator, shop(new))
+        await blocked.cluster.advance(0)
+        assert await blocked.is_blocked() == bool(verdict)
 
 
-# -- rollbacks -----------------------------------------------------------------------------------------------------
+async def test_cancelled_job_passes(scene):
+    await scene.start(do("a"))
+    await scene.worker.close()
+    async with scene.cluster.runtime(state=scene.cluster.store) as operator:
+        scene.job = operator.job(SHOP, scene.job.id)
+        await scene.job.cancel()
+        assert await scene.verdict(do("b")) == ""
+        await host(operator, shop(do("b")))
+        await scene.cluster.advance(0)
+        assert (await scene.job.status()).state == "cancelled"
 
 
-def paying(function=str, replaces=(), before=()):
-    async def code(agent):
-        for name in before:
-            await step(name, asyncio.sleep, 0)
-        await patched("billing", replaces=replaces)
-        await step("pay", function, "x")
-
-    return running(code)
+# -- what the check can't know -------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("before", [(), ("reserve",)])
-@pytest.mark.parametrize("function", [str, int], ids=["paid", "failed"])
-async def test_rollback_would_block_a_job_whose_patch_replaces_a_step(groups_of, function, before):
-    [group] = await groups_of(paying(function, ["charge"], before), shop(*before, "charge"))
-    assert (group.level, group.kind, group.is_rollback) == ("error", "blocked", True)
-    assert group.text.startswith("the patch 'billing' has replaced step 'charge'")
+async def score(agent):
+    return (await step.options(added=True)("fraud", work, {"score": 1}))["score"]
 
 
-async def test_rollback_of_a_patch_without_names_is_recognized(groups_of):
-    [group] = await groups_of(paying(), shop("charge"))
-    assert (group.level, group.kind, group.is_rollback) == ("error", "skipped", True)
-    assert group.text.endswith("the new branch of the patch 'billing', which this code lacks")
+async def charge_with_tax(agent):
+    await step("a", work, await step.options(added=True)("tax", work, "1"))
 
 
-@pytest.mark.parametrize("function", [str, int], ids=["paid", "failed"])
-@pytest.mark.parametrize("has_guard", [True, False])
-async def test_patch_is_no_finding_while_its_new_branch_stays(groups_of, function, has_guard):
-    old = paying(function, ["charge"])
-    assert await groups_of(old, old if has_guard else asking("pay x")) == []
+async def poll(agent):
+    while not await step.options(added=True)("ready", work, "yes"):
+        pass
+
+
+@pytest.mark.parametrize("new", [do(score, "a 1"), charge_with_tax, do(poll, "a 1")], ids=["read", "passed", "polled"])
+async def test_code_is_not_blamed_for_the_missing_result_of_an_added_step(scene, new):
+    await scene.start(do("a 1"))
+    assert await scene.verdict(new) == "unchecked:added_step"
+    assert not await scene.deploy(new)
+
+
+async def test_calls_of_an_unfinished_step_are_not_checked(scene):
+    code = do(lambda agent: step("outer", do("a", ship), agent))
+    await scene.start(code)
+    assert await scene.verdict(code) == "unchecked:inner_steps"
+
+
+# -- findings ------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("cls", "agent_type", "expected"),
+    [
+        (shop(do("pay")), "shop", [("error", "path", 3)]),
+        (concurrency(per_minute=1, per_agent=1)(shop(do("charge"))), "shop", []),
+        (shop(do(), int), "shop", [("error", "no_handler", 3)]),
+        (shop(do(), make_dataclass("Order", [("item", str), ("count", int)])), "shop", [("error", "unreadable", 3)]),
+        (shop(do()), "other", [("unchecked", "not_hosted", 3)]),
+        (ConversationAgent, "shop", [("unchecked", "turn", 3)]),
+    ],
+    ids=["renamed step", "rate limit", "removed handler", "new required field", "unregistered type", "turn"],
+)
+async def test_equal_findings_form_one_group(scene, cls, agent_type, expected):
+    await scene.start(do("charge"), jobs=3)
+    assert [(one.level, one.kind, one.count) for one in await scene.check(cls, agent_type)] == expected
+
+
+@pytest.mark.parametrize(
+    ("old", "is_rollback"),
+    [(guarded("pay", "charge", ["charge"]), True), (guarded("pay", "charge"), True), (do("pay"), False)],
+    ids=["replaced step", "patch", "no patch"],
+)
+async def test_rollback_is_recognized(scene, old, is_rollback):
+    await scene.start(old)
+    [group] = await scene.check(shop(do("charge")))
+    assert (group.is_rollback, "the patch 'billing'" in group.text) == (is_rollback, is_rollback)

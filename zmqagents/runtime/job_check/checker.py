@@ -6,7 +6,6 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
 from typing import TypeAlias
 
 from msgspec.structs import replace
@@ -22,8 +21,7 @@ from zmqagents.runtime.durable.introspection import Site
 from zmqagents.runtime.durable.store.journal_records import read_journal
 from zmqagents.runtime.durable.store.storage import PAGE, MessageStore, by_prefix, message_of, required_body_of
 from zmqagents.runtime.job_check.isolation import IsolatedRuntime
-from zmqagents.runtime.job_check.replay import DryRun, JobFinding, Level, expected_of
-from zmqagents.runtime.job_check.stand_ins import STAND_INS
+from zmqagents.runtime.job_check.replay import DryRun, JobFinding, Level, has_something_to_replay
 from zmqagents.runtime.schema import BACKLOG, BLOCKED, MAILBOX, MESSAGE, PENDING, journal_of, split_key
 from zmqagents.state.damage import DamagedRecordError
 from zmqagents.state.group_commit import GroupCommit
@@ -32,9 +30,10 @@ from zmqagents.state.store import Change
 
 PAGE_JOBS = 64  # replayed concurrently, so that the pauses of their replays overlap
 MAX_TEXT_CHARS = 600
+_COUNTED_AS = {"error": "broken", "note": "passed", "unchecked": "unchecked"}
 
-_GroupKey: TypeAlias = tuple[str, Level, str, Site | None]
-"""An agent type, and the level, kind and line of a finding."""
+_GroupKey: TypeAlias = tuple[str, Level, str, Site | None, bool]
+"""An agent type, the level, kind and line of a finding, and whether the job is blocked already."""
 
 
 @dataclass
@@ -63,17 +62,14 @@ class JobChecker:
         timeout_s: float,
         *,
         conversation_class: type,
-        allows_changed_arguments: bool = False,
     ) -> None:
         self._source, self._copy = source, services.states.store
         self._runtime, self._services = runtime, services
         self._conversation_class = conversation_class
-        self._new_run = partial(
-            DryRun, services, timeout_s=timeout_s, allows_changed_arguments=allows_changed_arguments
-        )
+        self._timeout_s = timeout_s
         self.groups: dict[_GroupKey, Group] = {}
-        self._jobs: Counter[frozenset[_GroupKey]] = Counter()
-        """The number of jobs for each combination of findings."""
+        self.counts = Counter(passed=0, broken=0, unchecked=0)
+        """How many jobs have passed, would be stopped, or were not fully checked."""
 
     async def run(self, prefix: str, advance: Callable[[int], None]) -> None:
         """Check the jobs of the agents whose ids have this prefix, and report progress to ``advance``."""
@@ -83,19 +79,6 @@ class JobChecker:
             for record in filter(_is_unfinished_job, page):
                 by_agent.setdefault(split_key(record.key)[0], []).append(record.key)
             await asyncio.gather(*(self._check_agent(agent, keys, advance) for agent, keys in by_agent.items()))
-        # A running job's journal may end too early to tell an added step from a renamed one. Longer journals can tell.
-        for (agent_type, _, kind, site), group in self.groups.items():
-            if kind == "undecided" and (agent_type, "note", "added", site) in self.groups:
-                group.level = "unchecked"
-                group.text += "; in other jobs, it was only added"
-
-    def counts(self) -> Counter[str]:
-        """Return how many jobs have passed, would break, or were not fully checked."""
-        counts = Counter(passed=0, broken=0, unchecked=0)
-        for keys, count in self._jobs.items():
-            levels = {self.groups[key].level for key in keys}
-            counts["broken" if "error" in levels else "unchecked" if "unchecked" in levels else "passed"] += count
-        return counts
 
     async def _check_agent(self, agent: str, keys: list[str], advance: Callable[[int], None]) -> None:
         for state in await self._source.rows(agent, "", 1):
@@ -113,44 +96,32 @@ class JobChecker:
         [record] = await self._source.get_records([key])
         if record is None or not _is_unfinished_job(record):  # it has finished since it was listed
             return
+        job = message_of(record)
         try:
-            findings = await self._findings_of(record)
+            if job is None:
+                raise DamagedRecordError.of(record.key)
+            finding = self._obstacle_to(job) or await self._replay(job)
         except DamagedRecordError as error:
-            findings = [JobFinding("unchecked", "damaged", f"the job can't be read: {error}")]
+            finding = JobFinding("unchecked", "damaged", f"the job can't be read: {error}")
+        if finding is None:
+            self.counts["passed"] += 1
+            return
+        self.counts[_COUNTED_AS[finding.level]] += 1
         agent, _, job_id = split_key(key)
-        unique = {
-            (agent_type_of(agent), finding.level, finding.kind, finding.site): finding for finding in reversed(findings)
-        }
-        for group_key, (level, kind, text, site, is_rollback) in unique.items():
-            file, line = site or (None, None)
-            group = Group(
-                level=level,
-                kind=kind,
-                text=abridged(text, MAX_TEXT_CHARS),
-                file=file,
-                line=line,
-                agent=agent,
-                job_id=job_id,
-                is_rollback=is_rollback,
-            )
-            self.groups.setdefault(group_key, group).count += 1
-        self._jobs[frozenset(unique)] += 1
-
-    async def _findings_of(self, record: StoredRecord) -> list[JobFinding]:
-        """Replay a job, repeatedly if a new step leaves stored ones unreached. Raises DamagedRecordError."""
-        if (job := message_of(record)) is None:
-            raise DamagedRecordError.of(record.key)
-        if (obstacle := self._obstacle_to(job)) is not None:
-            return [obstacle]
-        journal = await self._read_journal(job)
-        runs = []
-        for stand_in in STAND_INS:
-            if (run := await self._replay(job, journal, stand_in)) is None:
-                return [JobFinding("unchecked", "empty", "the job has stored no step or wait to compare")]
-            runs.append(run)
-            if not (run.passed and run.missing):
-                break
-        return min(runs, key=lambda run: len(run.missing)).findings
+        file, line = finding.site or (None, None)
+        group = Group(
+            level=finding.level,
+            kind=finding.kind,
+            text=abridged(finding.text, MAX_TEXT_CHARS),
+            file=file,
+            line=line,
+            agent=agent,
+            job_id=job_id,
+            is_rollback=finding.is_rollback,
+        )
+        is_stopped = job is not None and job.is_stopped
+        group_key = agent_type_of(agent), finding.level, finding.kind, finding.site, is_stopped
+        self.groups.setdefault(group_key, group).count += 1
 
     def _obstacle_to(self, job: DurableMessage) -> JobFinding | None:
         """Return why the job's handler can't be started, if anything prevents that."""
@@ -174,23 +145,24 @@ class JobChecker:
         pages = [await self._source.get_records(keys[start : start + PAGE]) for start in range(0, len(keys), PAGE)]
         return [record for page in pages for record in page if record is not None]
 
-    async def _replay(self, job: DurableMessage, journal: list[StoredRecord], stand_in: object) -> DryRun | None:
-        """Make a dry run on a fresh copy of the job. Returns None if its journal has nothing to replay."""
-        storage, run = MessageStore(self._copy), None
+    async def _replay(self, job: DurableMessage) -> JobFinding | None:
+        """Make a dry run on a copy of the job, and return its finding, if any. Raises DamagedRecordError."""
+        if job.is_cleaning_up or not job.entries:  # a cancelled job's clean-up goes on despite a difference
+            return None
+        journal = await self._read_journal(job)
+        storage, finding = MessageStore(self._copy), None
         await self._copy.transact([Transaction([Write(record.key, None, record) for record in journal])])
-        entries = [entry for entry, _ in (await read_journal(self._copy, job))[0]]
-        if expected_of(entries) or any(entry.replaced_steps for entry in entries):
+        if has_something_to_replay(entry for entry, _ in (await read_journal(self._copy, job))[0]):
             if job.is_running:
                 job = apply(job, Interrupted(), now_ms=self._copy.now_ms()).message
             if job.waits and allows(job, Woken):
                 job = apply(job, Woken(), now_ms=self._copy.now_ms()).message
             # It starts at once and outside the quarantine, and has only the check's time limit.
             job = await storage.put(replace(job, crashes=0, attempt_timeout_ms=0))
-            run = self._new_run(storage, job, entries, stand_in=stand_in)
-            await run.run()
+            finding = await DryRun(self._services, storage, job, timeout_s=self._timeout_s).run()
             self._services.parts.drop(job.key)
         await storage.delete([job.key, *(record.key for record in journal)])
-        return run
+        return finding
 
 
 def _is_unfinished_job(record: StoredRecord) -> bool:

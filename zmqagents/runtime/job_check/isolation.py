@@ -15,6 +15,7 @@ from zmqagents._platform import environment
 from zmqagents.config import VARIABLES, Concurrency, RuntimeConfig
 from zmqagents.errors import UnsupportedError
 from zmqagents.protocol.wire.frames import Operation
+from zmqagents.runtime.calls.client import Call
 from zmqagents.runtime.durable.attempt.handler import current_attempt, current_steps
 from zmqagents.runtime.durable.attempt.record import AttemptServices
 from zmqagents.runtime.durable.jobs.client import JobClient
@@ -24,7 +25,7 @@ from zmqagents.runtime.durable.replay.operations import JobOperations, new_id
 from zmqagents.runtime.durable.service import DurableService
 from zmqagents.runtime.durable.store.storage import clock_of
 from zmqagents.runtime.durable.wiring import Core, wire_durable
-from zmqagents.runtime.job_check.replay import DryRun, JobFinding
+from zmqagents.runtime.job_check.replay import DryRun
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 from zmqagents.runtime.sender import Sender
 from zmqagents.state.group_commit import GroupCommit
@@ -99,22 +100,27 @@ def _wire_without_requests(core: Core) -> DurableService:
     return replace(durable, jobs=jobs, reminders=reminders)
 
 
-def _refuse(request: str) -> NoReturn:
+async def _refuse(request: str) -> NoReturn:
     """End the calling job's replay, which can't go on without a response. Outside a job, raise UnsupportedError."""
     run = current_attempt.get()
     if not isinstance(run, DryRun):
         raise UnsupportedError(f"`jobs check` sends nothing, so it refuses {request}: check a setup without it")
-    run.stop(JobFinding("unchecked", "call", f"the replay ends at {request} outside a step", run.site()))
-    raise asyncio.CancelledError
+    await run.hold(request)
 
 
 class _NoMessages(Sender):
-    @override
-    async def call(self, message: Any, recipient: AgentId, *_arguments: Any, **_options: Any) -> NoReturn:
-        _refuse(f"a call to {recipient}")
+    """Replays a job's recorded calls and events as usual. All others take the queued path, which ends here."""
 
     @override
-    async def publish(self, *_arguments: Any, **_options: Any) -> None:
+    def _direct(self) -> None:
+        return None
+
+    @override
+    async def _call_queued(self, call: Call) -> NoReturn:
+        await _refuse(f"a call to {call.recipient}")
+
+    @override
+    async def _publish_queued(self, *_arguments: Any, **_options: Any) -> None:
         """Drop the event."""
 
 
@@ -132,12 +138,12 @@ class _NoJobs(JobClient):
     @override
     async def at_home(self, agent: str, operation: Any, request: Any) -> Any:
         if operation.code not in (Operation.SIGNAL_JOB, Operation.CANCEL_JOB):
-            _refuse(f"a request about a job of {agent}")
+            await _refuse(f"a request about a job of {agent}")
         return True
 
     @override
     async def follow(self, request: JobRequest) -> NoReturn:
-        _refuse(f"a request about a job of {request.agent}")
+        await _refuse(f"a request about a job of {request.agent}")
 
 
 class _NoReminders(ReminderClient):

@@ -276,7 +276,10 @@ async def findings_of(environment):
     done = await commands.run("jobs", "check", f"{APP}:setup", "--json", **environment)
     assert "RAN" not in done.stdout + done.stderr
     assert (done.document["jobs"], done.document["unchecked"]) == (len(CHANGES), 0)
-    return {found["agent"].partition(".")[0]: (found["level"], found["text"]) for found in done.document["findings"]}
+    return {
+        found["agent"].partition(".")[0]: (found["level"], found["text"].partition(". ")[0])
+        for found in done.document["findings"]
+    }
 
 
 def test_first_jobs_import_nothing_of_ours_in_the_event_loop(deployed):
@@ -289,9 +292,9 @@ async def test_check_passes_unchanged_code(deployed):
 
 async def test_check_finds_a_removed_or_renamed_call(deployed):
     assert await findings_of(deployed[0] | {"DEPLOYED": "1"}) == {
-        "removed": ("error", "step 'plan' is stored, but the handler skips it"),
-        "removed_last": ("error", "step 'write' is stored, but the handler skips it"),
-        "renamed": ("error", "step 'plan' is stored but skipped, and step 'outline' would run instead"),
-        "renamed_last": ("error", "step 'write' is stored but skipped, and step 'draft' would run instead"),
-        "added": ("note", "step 'guard' is new"),
+        "removed": ("error", "the job would wait for 'approval', but the replay has not reached step 'plan'"),
+        "removed_last": ("error", "the job would wait for 'approval', but the replay has not reached step 'write'"),
+        "renamed": ("error", "step 'outline' would run, but the replay has not reached step 'plan'"),
+        "renamed_last": ("error", "step 'draft' would run, but the replay has not reached step 'write'"),
+        "added": ("error", "step 'guard' would run, but the replay has not reached step 'plan'"),
     }
