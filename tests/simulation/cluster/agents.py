@@ -64,6 +64,10 @@ class Refund(Item):
     """Only the second release handles it."""
 
 
+class Quote(Item):
+    """Its handler changes nothing, and gives another response each time."""
+
+
 class Unserializable:
     """No state can hold it."""
 
@@ -121,6 +125,11 @@ class Account(Book):
     @rpc
     async def on_deposit(self, message: Deposit, ctx: MessageContext) -> int:
         return await self.handle(message, ctx)
+
+    @rpc
+    async def on_quote(self, message: Quote, ctx: MessageContext) -> int:
+        await asyncio.sleep(message.work_s)
+        return self.oracle.ran(f"{message.id} quote")
 
 
 @concurrency(per_agent=1)
@@ -265,9 +274,6 @@ class Shop(Book):
         return results
 
     async def reserve(self, replay):
-        replay.reach(f"reserve in {type(self).__name__}")
-        if not isinstance(self, NewShop) and (replay.id, "audit") in self.world.reached_s:
-            self.oracle.back_on_old_code.add(replay.id)
         await replay.step("reserve")
 
     async def move(self, replay, move, name):
@@ -420,6 +426,22 @@ class Shop(Book):
         item = Item(f"{replay.id}.{name}", replay.work_s, is_anns=True)
         await replay.value(name, step(name, self.send_message, item, self.partner("ledger"), message_id=item.id))
 
+    async def move_quote(self, replay, name):
+        """Calls and an event outside steps. Once the step has followed them, no replay may repeat them."""
+
+        def quote(side, factor):
+            return self.send_message(Quote(f"{replay.id}.{name}{side}", replay.work_s * factor), self.partner("tally"))
+
+        async def accept(prices):
+            await replay.work(name)
+            return prices
+
+        prices = [await quote("a", 0), *await asyncio.gather(quote("b", 0.5), quote("c", 0.1))]
+        await self.move_publish(replay, name)
+        accepted = await replay.value(name, step(name, accept, prices))
+        self.oracle.check(accepted == prices, "replay changes a response", f"{replay.id} {name}: {accepted}, {prices}")
+        await replay.sleep(f"{name}pause", 0.5)
+
     async def move_announce(self, replay, name):
         item, topic = Item(f"{replay.id}.{name}"), TopicId("bills", self.partner("archive").key)
         await self.runtime.publish_message(item, topic, sender=self.id, message_id=item.id, durable=True)
@@ -442,8 +464,7 @@ def parts_of(name):
 
 class NewShop(Shop):
     async def reserve(self, replay):
-        replay.reach("audit")
-        await step("audit", asyncio.sleep, 0.01)
+        await step.options(added=True)("audit", asyncio.sleep, 0.01)
         await super().reserve(replay)
 
 

@@ -42,7 +42,7 @@ def override(**constants):
 
 HEARTBEAT = find("HEARTBEAT")
 MESSAGE = find("MESSAGE")
-Kind = find("Kind")
+Kind = import_module(find("DurableMessage").__module__).Kind  # another module has a class with that name
 key_of = find("key_of")
 message_of = find("message_of")
 

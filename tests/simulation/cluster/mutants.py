@@ -31,6 +31,7 @@ from zmqagents.runtime.durable.hosts.failovers import SessionChecks
 from zmqagents.runtime.durable.hosts.heartbeats import Liveness
 from zmqagents.runtime.durable.replay import operations, order, patches
 from zmqagents.runtime.durable.replay.agent_state import AgentState
+from zmqagents.runtime.durable.replay.effects import Effects
 from zmqagents.runtime.durable.replay.journal import Journal
 from zmqagents.runtime.durable.replay.scopes import Scope
 from zmqagents.runtime.durable.replay.steps import StepRunner
@@ -272,6 +273,7 @@ MUTANTS = {
     "entry_follows_state": Mutant(AgentState, "commit", commit_entry_afterwards, killed("order", "invoice")),
     "submit_is_not_journaled": Mutant(operations.JobOperations, "_once", draw_id, killed("window", "written")),
     "call_gets_a_random_id": Mutant(Scope, "new_call", draw_name, killed("call", "reserve")),
+    "calls_are_not_recorded": Mutant(Effects, "store", returning(None), saga("quote"), "replay differs: path"),
     "deadline_counts_from_submission": Mutant(WaitRunner, "_open", count_from_submission, saga("sleep")),
     "lost_wake_up": Mutant(Journal, "_mailbox_guard", ignore_new_signals, saga("prompt", "prompt", "prompt")),
     "tries_are_forgotten": Mutant(StepRunner, "_try_until_end", forget_tries, saga("exhausted")),

@@ -153,7 +153,7 @@ class Hall(Book):
             await self.reserve(work, f"reserve{number}", patiently)
 
     async def audit(self, work, service):
-        """Its ``finally`` block looks like a compensation, so an outage makes it a dead letter."""
+        """Its ``finally`` block looks like a compensation, so an outage blocks it."""
         for number in range(work.count):
             try:
                 await self.reserve(replace(work, flaky=False), f"reserve{number}")
@@ -232,7 +232,7 @@ class Hall(Book):
         await entity.signal("add", "")
 
     async def semaphore(self, work, _service):
-        """No outage may make it a dead letter, although items begin after another has failed."""
+        """No outage may block it, although items begin after another has failed."""
         patiently = step.options(retry=PATIENCE)
         await _two_at_a_time(lambda number: self.reserve(work, f"item{number}", patiently), work.count)
 

@@ -70,7 +70,7 @@ VARIANTS = {
 SAGA_MOVES = (
     *("step", "gather", "race", "ranking", "ranking", "caught", "flaky", "exhausted", "parts", "parts"),
     *("signal", "prompt", "prompt", "approval", "contest", "timeout", "sleep", "timers"),
-    *("child", "await", "fanout", "fanout", "call", "call", "publish", "announce", "remind"),
+    *("child", "await", "fanout", "fanout", "call", "quote", "publish", "announce", "remind"),
 )
 TURN_MOVES = ("submit", "submit", "submit", "send", "ask", "approve", "decline", "stop", "cancel", "replace")
 BURST_MOVES = (

@@ -5,9 +5,8 @@ Results, states and external effects must be those of the undisturbed run. Where
 
 from __future__ import annotations
 
-import ast
 import asyncio
-import re
+from contextlib import suppress
 from dataclasses import replace
 from itertools import accumulate
 
@@ -15,7 +14,7 @@ from autogen_core import AgentId
 
 from tests.simulation.cluster.agents import BrokenError
 from tests.simulation.cluster.office import LEVELS, PATIENCE, STOCK, Tick, Work
-from zmqagents import JobFailedError, RemoteCallError
+from zmqagents import JobBlockedError, RemoteCallError
 
 
 async def guide(user):
@@ -53,8 +52,14 @@ async def _submit(user, work, agent=None):
 
 
 async def _result(user, job):
-    [result] = await user.persevere(job.result)
-    return result
+    """An operator continues a blocked job. The oracle has judged whether it may be blocked."""
+    while True:
+        with suppress(JobBlockedError):
+            [result] = await user.persevere(job.result)
+            return result
+        user.note("resumes its blocked job")
+        if not await user.persevere(job.resume, changed="run"):
+            await asyncio.sleep(1)
 
 
 async def _submit_several(user, work, count, agent_of=lambda _number: None):
@@ -91,21 +96,6 @@ async def order(user, work):
         invoices = [one for one in user.oracle.effects[str(user.agent)] if one.endswith(".invoice")]
         is_own = invoices[number - 1 : number] == [f"{job.id}.invoice"]
         user.oracle.check(is_own, "invoice number differs from state", f"{job.id} has {number} of {invoices}")
-
-
-async def audit(user, work):
-    """An operator follows the advice in each dead letter."""
-    job = await _submit(user, work)
-    while True:
-        try:
-            return await _result(user, job)
-        except JobFailedError as error:
-            advice = re.search(r"use resume\(rerun=(\[.*?\])\)", str(error))
-            if advice is None:
-                raise
-        user.oracle.resumable.add(job.id)
-        user.note(f"resumes {advice[1]}")
-        await user.persevere(job.resume, rerun=ast.literal_eval(advice[1]))
 
 
 async def seat(user, work):
@@ -229,7 +219,7 @@ async def checkout(user, work):
 _VARIANTS = {
     play.__name__: play
     for play in (
-        *(order, audit, seat, payroll),
+        *(order, seat, payroll),
         *(trip, entity, escalation, subscription, inventory, mutex),
         *(report, checkout),
     )

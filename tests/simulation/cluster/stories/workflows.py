@@ -16,6 +16,7 @@ from tests.simulation.cluster.stories.user import MANAGER, OUTSIDERS, RETRY
 from zmqagents import AlreadyDecidedError, JobCancelledError, JobFinishedError, NotApproverError, RemoteCallError, User
 
 SUSPENSION_S = 0.1  # a longer wait suspends its job
+PUBLISHING = ("publish", "announce", "quote")
 RIVAL = User("cat", {"managers"})
 
 
@@ -160,7 +161,7 @@ def _expect_effects(user, job, order):
     """Expect the effects of the moves that the handler has completed. A cancellation may discard its events."""
     oracle, key, returned = user.oracle, f"of-{user.story.key}", user.world.returned[job.id]
     for move, name in _named_moves(order):
-        is_final = (job.id, f"after {name}") in user.world.reached_s and move not in ("publish", "announce")
+        is_final = (job.id, f"after {name}") in user.world.reached_s and move not in PUBLISHING
         if user.races.get("cancelled") and not is_final:
             continue
         item_id = f"{job.id}.{name}"
@@ -171,7 +172,7 @@ def _expect_effects(user, job, order):
                 oracle.expect_effect(AgentId("ledger", key), child_id, returned[child_id])
         elif move == "remind":
             oracle.expect_effect(AgentId("ledger", key), item_id)
-        elif move in ("publish", "announce"):
+        elif move in PUBLISHING:
             oracle.expect_effect(AgentId("archive", key), item_id)
 
 
@@ -182,10 +183,8 @@ def _check_released(user, job):
     error = stored.error
     has_reserved = "reserve" in user.world.returned[job.id]
     has_released = bool(user.world.finished[f"{job.id} release"])
-    is_reported = "before it had reached" in (error or "")
     reached = {name for job_id, name in user.world.reached_s if job_id == job.id}
-    has_changed = {"reserve in Shop", "audit"} <= reached  # both releases have run it
-    user.oracle.check(has_changed or not is_reported, "clean-up is reported as incomplete", job.id)
+    user.oracle.check("before it had reached" not in (error or ""), "clean-up is reported as incomplete", job.id)
     is_late = "end" in reached and "after its last step had finished" in (error or "")
-    waiver = Waiver.CANCELLED_LATE if is_late else Waiver.STEP_ADDED if has_changed and is_reported else None
+    waiver = Waiver.CANCELLED_LATE if is_late else None
     user.oracle.check(has_released or not has_reserved, "no clean-up", f"{job.id}: {error}", unless=waiver)
