@@ -111,6 +111,7 @@ async def _make_attempt(runtime, name, graph, attempt):
     await host(runtime, builder.compile(), name=name)
     turn = await Conversation(runtime, name, "ann").submit("Go", turn_id="1")
     if attempt > 1:
-        await turn.retry()
+        has_stopped = getattr(await turn.status(), "difference", None)  # earlier releases run this too
+        await (turn.resume(changed="run") if has_stopped else turn.retry())
     with suppress(ConnectionError, JobFailedError):
         await turn.result()

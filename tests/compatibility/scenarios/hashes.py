@@ -61,11 +61,11 @@ def samples():
         yield name, charge, charge
 
 
-def lines():
+def lines(digest_of=digest_of_value):
     for name, sample, message in samples():
         # The first identifies a step, and a call in its caller. The second identifies a call in its callee.
         for form in forms_of(message):
-            yield f"{name} {digest_of_value(sample).hex()} {hashlib.sha256(form).hexdigest()}"
+            yield f"{name} {digest_of(sample).hex()} {hashlib.sha256(form).hexdigest()}"
 
 
 async def begin(scene):
@@ -74,6 +74,10 @@ async def begin(scene):
 
 async def finish(scene):
     released, current = (scene.folder / "hashes").read_text().splitlines(), set(lines())
+    if zmqagents.__version__ != "0.13.0":  # a set of enums now has an order, and its old hash is looked up too
+        from zmqagents.runtime.durable.replay.digests import earlier_digests_of_value
+
+        current |= {line for line in lines(lambda one: next(earlier_digests_of_value(one))) if line.startswith("Tags ")}
     assert any(line.startswith("HistoryEntry ") for line in released)
     changed = [line.split()[0] for line in released if line not in current]
     assert not changed, "put the new field last, with a default, and list its class in hashed_classes.py"

@@ -3,6 +3,7 @@
 Release 0.10.0 doesn't store which node has sent what, and 0.11.0 doesn't know that a node's place can be given up.
 """
 
+import zmqagents
 from tests.compatibility import graph_turns as graphs
 from tests.compatibility.graph_turns import Story
 
@@ -33,7 +34,8 @@ async def finish(scene):
         "finished": ("succeeded", "tea milk", 1 if scene.is_from_before("0.11.0") else 2),
         "reworded-once": ("succeeded", "tea tea", 2),
         "reworded-twice": ("succeeded", "tea tea", 2),
-        "reordered": ("failed", "tea", 2),
+        # After a rollback, the turn stops only at its second order.
+        "reordered": ("failed", "tea", 2 if zmqagents.__version__ == "0.13.0" else 1),
         "reordered-and-retried": ("succeeded", "tea milk", 2),
         "halted": ("succeeded", "tea milk", 2),
     }
