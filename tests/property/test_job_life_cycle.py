@@ -13,6 +13,7 @@ from zmqagents.runtime.durable.core.entries import Entry, with_entries
 from zmqagents.runtime.durable.core.life_cycle import TABLE, IllegalTransitionError, allows, apply
 from zmqagents.runtime.durable.core.message import (
     NEVER_MS,
+    Difference,
     DurableMessage,
     JobPhase,
     Kind,
@@ -28,6 +29,7 @@ OUTAGES = (Cause.OUTAGE, Cause.LOST_PEER)
 CAUSES_BEFORE_THE_START = (Cause.REFUSED, Cause.DROPPED, Cause.UNREADABLE)
 OTHER_CAUSES = (Cause.NOT_ACTIVATED, Cause.LOST_COMMIT, Cause.UNSTORABLE)
 EXCUSED = (t.Interrupted, t.Suspended, t.Postponed, t.SignalMissed)
+DIFFERENCE = Difference("arguments", "step 'pay' has other arguments")
 FOLLOWERS = {(phase, event): targets or {phase} for event, phases, targets in TABLE for phase in phases}
 
 
@@ -54,6 +56,9 @@ def events_for(job, now_ms):
         t.Rechecked(is_parent=True),
         t.NoCapableHost(None, now_ms + 86_400_000),
         t.NoCapableHost(None, now_ms),
+        t.Stopped(DIFFERENCE),
+        t.Stopped(DIFFERENCE, is_turn=True),
+        t.Resumed(changed="keep"),
         t.CalleeAbsent("payments", NEVER_MS),
         t.CalleeAbsent("payments", 0),
         t.CleanedUp(),
@@ -120,6 +125,16 @@ class JobLife(Machine):
             assert self.job.is_pending
 
     @invariant()
+    def stopped_job_uses_no_attempt_and_never_expires(self):
+        if self.event == t.Stopped(DIFFERENCE):
+            assert (self.job.attempts, self.job.failures) == (self.before.attempts - 1, self.before.failures)
+            assert (self.job.is_stopped, self.job.blocked.until_ms) == (True, NEVER_MS)
+
+    @invariant()
+    def decision_is_stored_only_with_its_difference(self):
+        assert self.job.difference is not None or not self.job.changed
+
+    @invariant()
     def journal_and_signals_outlive_all_but_a_retry(self):
         before, job = self.before, self.job
         assert job.has_steps >= before.has_steps
@@ -147,7 +162,7 @@ class JobLife(Machine):
 
 def test_job_keeps_its_invariants_through_any_events():
     seen = walk(JobLife, examples=160, steps=40)
-    assert_seen(seen, [t.AttemptStarted, t.Failed, t.Suspended, t.Succeeded, t.CancelRequested, t.Retried])
+    assert_seen(seen, [t.AttemptStarted, t.Failed, t.Suspended, t.Succeeded, t.CancelRequested, t.Retried, t.Stopped])
 
 
 @pytest.fixture(scope="module")

@@ -27,6 +27,7 @@ from tools.netlab_program.shell import NetlabError
 REST_S = 90.0  # for calls that are under way when the faults end: whatever takes longer hangs
 SHOWN = 12  # broken promises that are printed
 STATUS_INTERRUPTED = 130
+STOPS = "job-blocked", "turn-replay-differs"  # only the log shows a stop that a later replay has ended
 EXAMPLES = """examples:
   tools/chaos                          one minute with all faults
   tools/chaos --gentle                 only with faults that may cost nothing: no call, no state, no event
@@ -210,7 +211,7 @@ def mistakes_in(logs: Iterable[str]) -> list[str]:
     """Return the first line of each warning that blames the program. These programs are correct, so it is false."""
     found: dict[str, str] = {}
     for log in logs:
-        for name in OF_DESIGN:
+        for name in (*OF_DESIGN, *STOPS):
             mark = f"[{name}]"  # as ``log_with_names`` writes it
             if name not in found and mark in log:
                 found[name] = next(line for line in log.splitlines() if mark in line)

@@ -280,9 +280,13 @@ async def test_warning_of_a_turn_is_on_the_page(project, developer):
 
 
 async def test_warning_is_on_the_page_and_in_the_terminal_but_not_in_the_api(project, developer):
-    waiting = 'await step("stamp", str, time.time()); await wait_for_signal("go"); return message'
+    waiting = """async with asyncio.TaskGroup() as group:
+            heartbeat = group.create_task(asyncio.sleep(3_600))
+            await wait_for_signal("go")
+            heartbeat.cancel()
+        return message"""
     shop = Path(__file__).with_name("parrot.py").read_text().replace("return message", waiting)
-    project.write("shop.py", f"import time\nfrom zmqagents import wait_for_signal\n{shop}")
+    project.write("shop.py", f"from zmqagents import wait_for_signal\n{shop}")
     project.edit("app.py", "tests.integration.devserver.parrot", "shop")
     url = "/agents/cart/default/jobs/o"
     order = {"tea": "sencha", "grams": 1, "address": {"city": "Ulm"}}
@@ -291,8 +295,8 @@ async def test_warning_is_on_the_page_and_in_the_terminal_but_not_in_the_api(pro
     await developer.page.get_by_role("link", name="cart").click()
     await expect(developer.page.locator(".job footer")).to_contain_text("waiting")
     (await project.http.post(f"{url}/signals/go", json=True)).raise_for_status()
-    warning = "step 'stamp' was replayed with other arguments"
+    warning = "beside an asyncio.sleep"
     await expect(developer.page.locator(".warning")).to_contain_text(warning)
     await project.printed(warning)
     for path in (f"{url}/events", url, "/agents/cart/default/jobs"):
-        assert "stamp" not in (await project.http.get(path)).raise_for_status().text
+        assert warning not in (await project.http.get(path)).raise_for_status().text

@@ -18,9 +18,9 @@ from zmqagents.runtime.schema import ENTRIES
 DIES, RELEASE = SETTINGS.pop("dies", None), SETTINGS.pop("release", 1)
 
 
-async def work(name, duration_s=0.0):
+async def work(name):
     report("step", name=name, event="ran")
-    await asyncio.sleep(duration_s)
+    await asyncio.sleep(0.1 if name == "b" else 0)
     return f"{name}{RELEASE}"
 
 
@@ -33,8 +33,8 @@ class Stepper(RoutedAgent):
     @rpc
     async def on_names(self, message: str, ctx: MessageContext) -> str:
         self.count += 1
-        names = "ab" if RELEASE == 1 else "nba"
-        results = await asyncio.gather(*(step(name, work, name, 0.1 * place) for place, name in enumerate(names)))
+        steps = {"a": step, "b": step} if RELEASE == 1 else {"n": step.options(added=True), "b": step, "a": step}
+        results = await asyncio.gather(*(call(name, work, name) for name, call in steps.items()))
         results.append(await wait_for_signal("go", timeout_s=3_600))
         await durable_sleep("pause", 0.3)
         return " ".join([*results, await step("z", work, "z")])

@@ -34,7 +34,7 @@ class Clerk(BaseAgent):
         return current_user() and str(current_user().id)
 
     async def save_state(self):
-        return {"count": len(received)}
+        return {"count": len(set(received))}
 
     async def load_state(self, state):
         pass

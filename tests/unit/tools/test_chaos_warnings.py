@@ -17,6 +17,10 @@ def test_warning_that_a_fault_can_cause_is_not():
     assert mistakes_in([f"an event [{NO_SUBSCRIBERS}]"]) == []
 
 
+def test_job_that_has_stopped_is_reported():
+    assert mistakes_in(["ERROR [job-blocked] why"]) == ["a correct program was warned: ERROR [job-blocked] why"]
+
+
 def test_program_logs_the_names_by_which_mistakes_are_found():
     program = (
         "from tools.chaos_program.logs import log_with_names; from zmqagents._logging import Log, get_logger;"

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 import zmqagents
 from zmqagents.runtime.durable.core.endings import AttemptEnd, HandlerEnd, Interruption, end_of
 from zmqagents.runtime.durable.core.entries import Entry, reset_by
-from zmqagents.runtime.durable.core.matching import Match, MatchKind, NameUse, match_step
+from zmqagents.runtime.durable.core.matching import Match, MatchKind, NameUse
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.core.transitions import ResetRule
 
@@ -57,16 +57,7 @@ def stored(*digests):
     ],
 )
 def test_step_is_matched_by_its_arguments(entries, claimed, match):
-    assert match_step(NameUse(claimed), entries, [b"a"], is_shared=True) == match
     assert NameUse(claimed).match_arguments(entries, b"a") == match
-
-
-def test_step_takes_the_next_entry_if_that_has_no_digest():
-    assert match_step(NameUse(), stored(b"", b"a"), [b"a"], is_shared=True) == Match(MatchKind.STORED, 0)
-
-
-def test_step_of_one_task_takes_the_next_entry_whatever_its_arguments():
-    assert match_step(NameUse(), stored(b"b", b"a"), [b"a"], is_shared=False) == Match(MatchKind.AMBIGUOUS, 0)
 
 
 def test_attempt_releases_the_failure_that_it_raised_and_those_that_nothing_followed():

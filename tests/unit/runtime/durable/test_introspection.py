@@ -74,7 +74,6 @@ async def test_suspended_task_shows_its_frames_and_its_line():
 
         assert names_of(frames) == ["inner", "outer"]
         assert Site.of(frames) == (__file__, inner.__code__.co_firstlineno + 1)
-        assert [code.co_name for code, _ in introspection.stack_of(task)[-2:]] == ["inner", "outer"]
     assert introspection.suspended_frames(asyncio.current_task()) == []
 
 
@@ -97,29 +96,6 @@ async def test_existing_tasks_are_listed_once_for_each_iteration_of_the_loop():
         assert set(introspection.existing_tasks(loop)) - set(before) == {task}
 
 
-def here():
-    return introspection.stack_of(asyncio.current_task())
-
-
-@pytest.mark.asyncio  # a decorator moves the first line of a function's code
-async def test_only_lines_in_one_loop_share_it():
-    for _ in range(1):
-        first = here()
-        second = here()
-    [pair] = [(here(), here()) for _ in range(1)]
-
-    assert introspection.share_a_loop(first, second) is True
-    assert introspection.share_a_loop(*pair) is True
-    assert introspection.share_a_loop(first, here()) is False
-
-
-async def test_loop_is_unknown_without_its_source():
-    scope = {"here": here}
-    exec("def twice(): return here(), here()", scope)
-
-    assert introspection.share_a_loop(*scope["twice"]()) is None
-
-
 def test_closure_has_only_the_assigned_variables():
     def function():
         return early, late
@@ -135,7 +111,7 @@ async def test_job_variables_are_those_of_running_code():
         return introspection.job_variables(in_comprehension, None)
 
     assert handler(1) >= {"item", "amount"}
-    assert introspection.job_variables(here, None) is None
+    assert introspection.job_variables(names_of, None) is None
 
 
 @pytest.mark.parametrize("wait", [asyncio.wait_for, lambda future, timeout: asyncio.wait([future], timeout=timeout)])
