@@ -184,6 +184,8 @@ def _required(journal: Journal, scope: Path, entries: list[Entry]) -> Iterator[E
         if entry.kind == "job":
             is_named = split_key(entry.path[0][0])[2] not in journal.entries.tokens
             is_required = is_named and knows_submitters and not entry.submitted_in
+        elif entry.kind == "result" and scope:  # a step that runs again may submit with a fresh ``job_id``
+            is_required = False
         else:
             is_required = _has_acted(entry)
         if is_required:

@@ -6,10 +6,11 @@ import asyncio
 from collections import Counter
 from contextlib import suppress
 
+import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 
 from tests.support.clusters import DEADLINE_S, eventually
-from zmqagents import concurrency, wait_for_signal
+from zmqagents import JobBlockedError, concurrency, wait_for_signal
 
 ACTOR, SOLOIST = AgentId("actor", "1"), AgentId("soloist", "1")
 
@@ -90,6 +91,13 @@ async def warnings_of(job):
     with suppress(Exception):
         await job.result()
     return (await job.status()).warnings
+
+
+async def why_blocked(job):
+    """The error of a job that has stopped."""
+    with pytest.raises(JobBlockedError) as caught:
+        await job.result()
+    return str(caught.value)
 
 
 async def signalled(runtime, function, agent=ACTOR, **options):

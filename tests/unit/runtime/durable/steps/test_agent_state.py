@@ -22,6 +22,7 @@ from tests.unit.runtime.durable.steps.scripts import (
     script,
     signalled,
     warnings_of,
+    why_blocked,
 )
 from tests.unit.runtime.durable.workers import gates
 from zmqagents import (
@@ -165,27 +166,84 @@ async def test_commit_is_refused_outside_a_job_and_without_persistence(start_hos
 # -- changes without commit=True
 
 
-@pytest.mark.parametrize("is_concurrent", [False, True])
-async def test_change_in_a_step_that_is_rolled_back_gets_a_warning(host, is_concurrent):
-    async def careless(agent):
-        drawing = step("number", draw, agent)
-        await (
-            asyncio.gather(drawing, step("other", agent.send_message, script(noop), ACTOR))
-            if is_concurrent
-            else drawing
-        )
-        await wait_for_signal("go")
+async def draw_slowly(agent):
+    await asyncio.sleep(0.01)
+    return draw(agent)
 
-    [warning] = await warnings_of(await signalled(host, careless, SOLOIST))
-    assert "step 'number' has changed 'notes' of the agent's state, but that was lost" in warning
+
+async def draw_and_fail(agent, failures=1):
+    draw(agent)
+    await flaky("check", failures)
 
 
 async def noop(_):
     pass
 
 
+DRAWS = {
+    "sync": lambda agent: step("number", draw, agent),
+    "async": lambda agent: step("number", draw_slowly, agent),
+    "nested": lambda agent: step("outer", step, "number", draw, agent),
+    "concurrent": lambda agent: asyncio.gather(
+        step("number", draw_slowly, agent), step("other", agent.send_message, script(noop), AgentId("actor", "other"))
+    ),
+}
+
+
+@both_agents
+@pytest.mark.parametrize("form", DRAWS)
+@pytest.mark.parametrize("ending", ["wait", "crash"])
+async def test_change_of_a_step_is_committed_with_it(start_host, kill, agent, form, ending):
+    async def drawing(agent):
+        await DRAWS[form](agent)
+        await (wait_for_signal("go") if ending == "wait" else step("slow", gates["slow"].wait))
+
+    host = await start_host(Actor, Soloist, drain_timeout_s=0)
+    if ending == "wait":
+        job = await signalled(host, drawing, agent)
+    else:
+        job = await host.submit(script(drawing), agent)
+        await eventually(lambda: "slow" in gates)
+        kill(host)
+        gates["slow"].set()
+        host = await start_host(Actor, Soloist)
+    await host.job(agent, job.id).result()
+    assert await notes_of(host, agent) == [1]
+
+
+@both_agents
+async def test_failed_job_keeps_the_changes_of_its_steps_and_says_so(host, agent):
+    async def failing(agent):
+        await step("number", draw, agent)
+        raise ValueError("no")
+
+    job = await host.submit(script(failing), agent, retry=Retry(attempts=2, backoff_s=0))
+    error = (await reach(job, "failed")).last_error
+    assert error == "ValueError: no. The agent's state keeps the changes of step 'number' to 'notes'"
+    assert await notes_of(host, agent) == [1]
+
+
+@both_agents
+async def test_change_of_a_failed_step_stands_once_the_job_goes_on(host, agent):
+    async def going_on(agent):
+        with pytest.raises(ConnectionError):
+            await step("number", draw_and_fail, agent)
+        await wait_for_signal("go")
+
+    await (await signalled(host, going_on, agent)).result()
+    assert (await notes_of(host, agent), calls["check"]) == ([1], 1)
+
+
+@both_agents
+async def test_change_of_a_failed_step_is_rolled_back_before_it_runs_again(host, agent):
+    job = await host.submit(script(lambda one: step("number", draw_and_fail, one)), agent, retry=Retry(backoff_s=0))
+    await job.result()
+    assert (await notes_of(host, agent), calls["check"]) == ([1], 2)
+
+
 @pytest.mark.parametrize("in_task", [False, True])
-async def test_change_that_a_replay_repeats_gets_a_warning(host, in_task):
+@pytest.mark.parametrize(("changed", "notes"), [("keep", [1]), ("run", [1, 2])])
+async def test_change_that_a_replay_repeats_is_undone_and_blocks_the_job(host, in_task, changed, notes):
     async def change(agent):
         draw(agent)
         await step("send", paid, "send")
@@ -194,20 +252,76 @@ async def test_change_that_a_replay_repeats_gets_a_warning(host, in_task):
         await (asyncio.ensure_future(change(agent)) if in_task else change(agent))
         await wait_for_signal("go")
 
-    [warning] = await warnings_of(await signalled(host, careless))
-    assert "the replay has changed 'notes' of the agent's state again" in warning
+    job = await signalled(host, careless)
+    assert "the replay would change 'notes' of the agent's state again" in await why_blocked(job)
+    assert await notes_of(host, ACTOR) == [1]
+    await job.resume(changed=changed)
+    await job.result()
+    assert await notes_of(host, ACTOR) == notes
 
 
-async def test_change_after_the_last_step_of_an_attempt_that_is_retried_gets_a_warning(host):
+async def test_blocked_replay_leaves_no_change(host):
     async def careless(agent):
+        if calls["careless"] > 1:
+            draw(agent)
+        await step("ask", str, calls["careless"])
+        await wait_for_signal("go")
+
+    await why_blocked(await signalled(host, careless))
+    assert await notes_of(host, ACTOR) == []
+
+
+async def test_change_that_a_step_has_committed_with_its_own_is_not_repeated_under_the_lock(host):
+    async def mixing(agent):
+        agent.notes.append("outside")
+        await step("number", draw, agent)
+        await wait_for_signal("go")
+
+    assert "would change 'notes'" in await why_blocked(await signalled(host, mixing, SOLOIST))
+    assert await notes_of(host, SOLOIST) == ["outside", 2]
+
+
+async def test_change_after_the_last_such_step_is_made_again_under_the_lock(host):
+    async def mixing(agent):
+        await step("number", draw, agent)
+        agent.notes.append("outside")
+        await wait_for_signal("go")
+
+    await (await signalled(host, mixing, SOLOIST)).result()
+    assert await notes_of(host, SOLOIST) == [1, "outside"]
+
+
+async def test_changes_of_a_failed_attempt_are_rolled_back_before_its_retry(host):
+    async def careless(agent):
+        agent.notes.append("begun")
         agent.notes.append(await step("ask", paid, "ask"))
-        await flaky("check")
+        await flaky("check", 2)
 
-    [warning] = await warnings_of(await host.submit(script(careless), ACTOR, retry=Retry(backoff_s=0)))
-    assert "has committed changes to the agent's state, which its replay makes again" in warning
+    await (await host.submit(script(careless), ACTOR, retry=Retry(backoff_s=0))).result()
+    assert await notes_of(host, ACTOR) == ["begun", "ask 1"]
 
 
-async def test_changes_of_neighbours_and_changes_at_the_end_get_no_warning(host):
+async def test_change_of_a_finally_block_at_a_suspension_is_undone(host):
+    async def closing(agent):
+        try:
+            await wait_for_signal("go")
+        finally:
+            agent.notes.append("closed")
+
+    await (await signalled(host, closing)).result()
+    assert await notes_of(host, ACTOR) == ["closed"]
+
+
+async def test_time_that_save_state_adds_is_no_change(start_host):
+    class Stamped(Actor):
+        async def save_state(self):
+            return {"notes": self.notes, "saved": await paid("save")}
+
+    host = await start_host(Stamped)
+    assert await (await signalled(host, invoice, AgentId("stamped", "1"))).result() == "1"
+
+
+async def test_changes_of_neighbours_and_changes_at_the_end_block_nothing(host):
     async def neighbour(agent):
         draw(agent)
 
@@ -245,7 +359,7 @@ async def test_job_without_a_lock_is_handed_over_only_if_it_has_left_no_change(s
     assert await notes_of(new, ACTOR) == ([] if change == "none" else [1])
 
 
-async def test_change_after_a_timeout_that_a_late_signal_undoes_gets_a_warning(host):
+async def test_change_after_a_timeout_is_undone_with_it_by_a_late_signal(host):
     async def expiring(agent):
         try:
             return await wait_for_signal("answer", timeout_s=0)
@@ -257,7 +371,7 @@ async def test_change_after_a_timeout_that_a_late_signal_undoes_gets_a_warning(h
     await eventually(lambda: "late" in gates)
     await job.signal("answer", "yes")
     gates["late"].set()
-    assert "'notes' of the agent's state was changed after a timeout" in (await warnings_of(job))[0]
+    assert (await job.result(), await notes_of(host, ACTOR)) == ("'yes'", [])
 
 
 async def test_state_that_could_not_be_observed_once_hides_no_change_of_another_agent(host):
@@ -271,4 +385,5 @@ async def test_state_that_could_not_be_observed_once_hides_no_change_of_another_
         await wait_for_signal("go")
 
     await (await host.submit(script(unstorable_meanwhile), AgentId("soloist", "other"))).result()
-    assert await warnings_of(await signalled(host, careless, SOLOIST))
+    await (await signalled(host, careless, SOLOIST)).result()
+    assert await notes_of(host, SOLOIST) == [1]

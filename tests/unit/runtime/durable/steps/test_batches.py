@@ -3,18 +3,26 @@
 from __future__ import annotations
 
 import asyncio
-import linecache
 from itertools import product
-from pathlib import Path
 
 import pytest
 from autogen_core import AgentId
 
 from tests.support.clusters import eventually
-from tests.unit.runtime.durable.steps.scripts import ACTOR, SOLOIST, calls, flaky, paid, script, scripts, warnings_of
+from tests.unit.runtime.durable.steps.scripts import (
+    ACTOR,
+    SOLOIST,
+    calls,
+    flaky,
+    paid,
+    reach,
+    script,
+    scripts,
+    warnings_of,
+    why_blocked,
+)
 from zmqagents import JobFailedError, RemoteCallError, Retry, durable_sleep, step, wait_for_job, wait_for_signal
 from zmqagents.runtime.dispatch import failures
-from zmqagents.runtime.durable import introspection
 
 AGAIN = Retry(attempts=6, on=(ConnectionError, TimeoutError), backoff_s=0)
 
@@ -183,26 +191,12 @@ async def test_item_that_an_operator_runs_again_gets_steps_and_waits_of_its_own(
     assert (await job.result(), await warnings_of(job)) == (shipped_once(3), ())
 
 
-@pytest.mark.parametrize("then", [with_arguments, with_a_child])
-@pytest.mark.parametrize("source", ["", "def (", "\n" + Path(__file__).read_text()], ids=["gone", "broken", "moved"])
-async def test_loop_is_a_dead_letter_until_its_source_is_back(host, monkeypatch, source, then):
-    with monkeypatch.context() as patch:
-        patch.setattr(introspection, "_loops_in", introspection._loops_in.__wrapped__)
-        patch.setitem(linecache.cache, __file__, (0, None, source.splitlines(keepends=True), __file__))
-        job = await host.submit(batch_of((1, 0), then), ACTOR, retry=AGAIN)
-        with pytest.raises(JobFailedError, match="source file is missing or has changed"):
-            await job.result()
-    assert (calls["ship 0"], calls["ship 1"]) == (0, 1)
-    await job.resume()
-    assert await job.result() == shipped_once(2)
-
-
-async def test_step_after_a_concurrent_failure_gets_a_warning(host):
+async def test_steps_that_look_alike_after_a_concurrent_failure_block_nothing(host):
     def charge(item, failing):
         return asyncio.gather(charge_by_item(item, failing))
 
     job = await host.submit(batch_of((1, 0, 0), without_arguments, charge), ACTOR, retry=AGAIN)
-    assert "step 'ship' follows a step that has run again" in (await warnings_of(job))[0]
+    assert await job.result() == "[0, 0, 0]"
 
 
 async def fallback(_):
@@ -218,51 +212,29 @@ async def fallback(_):
         raise errors[0]
 
 
-async def test_step_after_a_loop_that_breaks_earlier_in_a_retry_is_not_repeated(host):
-    await (await host.submit(script(fallback), ACTOR, retry=AGAIN)).result()
-    assert calls["pay"] == 1
+async def test_retry_of_a_failure_that_the_job_has_gone_on_from_is_blocked(host):
+    job = await host.submit(script(fallback), ACTOR, retry=AGAIN)
+    assert "may have compensated for the failure of step 'primary'" in await why_blocked(job)
+    assert (calls["primary"], calls["pay"]) == (1, 1)
 
 
-async def test_step_that_runs_again_after_such_a_loop_within_another_gets_a_warning(host):
-    async def orders(agent):
-        for _ in range(1):
-            await fallback(agent)
-
-    job = await host.submit(script(orders), ACTOR, retry=AGAIN)
-    assert "step 'pay' has run a second time" in (await warnings_of(job))[0]
-
-
-async def test_step_after_a_failed_alert_is_not_taken_for_a_later_items(host):
-    async def alerting(_):
-        await step("pay", paid, "pay", "deposit")
-        error = None
+async def test_step_after_a_failure_that_an_operator_reruns_is_not_taken_for_a_later_items(host):
+    async def closing(_):
         try:
-            await step("check", flaky, "check")
-        except ConnectionError as failure:
-            error = failure
-            with pytest.raises(ConnectionError):
-                await step("alert", flaky, "alert")
-        await step("pay", paid, "pay", f"rest {error}")
-        if error:
-            raise error
+            await step("ship", flaky, "ship")
+        except ConnectionError:
+            await step("alert", paid, "alert")
+            raise
+        finally:
+            await step("close", paid, "close")
 
-    await (await host.submit(script(alerting), ACTOR, retry=AGAIN)).result()
-    assert calls["pay"] == 2
-
-
-async def test_last_submit_of_a_failed_attempt_does_not_stand_in_for_another_message(host):
-    async def reporting(agent):
-        errors = []
-        try:
-            await step("charge", flaky, "charge")
-        except ConnectionError as error:
-            errors.append(error)
-        report = await agent.runtime.submit(f"failed {len(errors)}", SOLOIST, in_s=600)
-        if errors:
-            raise errors[0]
-        return await report.message()
-
-    assert await (await host.submit(script(reporting), ACTOR, retry=AGAIN)).result() == "'failed 0'"
+    job = await host.submit(script(closing), ACTOR)
+    await reach(job, "failed")
+    await job.resume(rerun=["ship"])
+    assert "step 'close' follows a step that has run again" in await why_blocked(job)
+    await job.resume(changed="keep")
+    await job.result()
+    assert (calls["ship"], calls["close"]) == (2, 1)
 
 
 @pytest.mark.parametrize("then", ["step", "submit"])

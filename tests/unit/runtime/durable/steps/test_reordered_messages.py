@@ -7,13 +7,23 @@ from autogen_core import AgentId
 from langgraph.graph import START, MessagesState, StateGraph
 
 from tests.differential.effects.story import host_ledgers, lines_of
-from tests.unit.runtime.durable.steps.scripts import ACTOR, SOLOIST, calls, flaky, reach, script, signalled, warnings_of
+from tests.unit.runtime.durable.steps.scripts import (
+    ACTOR,
+    SOLOIST,
+    calls,
+    flaky,
+    reach,
+    script,
+    signalled,
+    warnings_of,
+    why_blocked,
+)
 from tests.unit.runtime.durable.workers import gates
-from zmqagents import JobFailedError, Retry, conversations, step, wait_for_signal
+from zmqagents import JobBlockedError, JobFailedError, Retry, conversations, step, wait_for_signal
 
 LEDGER = AgentId("ledger", "jobs")
 AGAIN = Retry(attempts=2, backoff_s=0)
-SHIFTED = "the submit to ledger/jobs was replayed with other messages and in another order"
+OTHER = "the submit to ledger/jobs has another message"
 
 
 class Orders:
@@ -69,65 +79,50 @@ async def test_equal_message_gets_its_own_job_at_any_position(host, start, first
     assert (orders.receipts, len(await orders.booked())) == (receipts, len(later))
 
 
-async def test_message_that_only_varies_keeps_its_job(host, start):
+async def stopped(job):
+    """The error of a job that is blocked, or of a turn that has failed."""
+    with pytest.raises((JobBlockedError, JobFailedError)) as caught:
+        await job.result()
+    return str(caught.value)
+
+
+@pytest.mark.parametrize(("changed", "booked"), [("keep", "axb"), ("run", "axby")])
+async def test_other_message_stops_the_job_until_an_operator_decides(host, start, changed, booked):
     orders = Orders(host, "axb", "ayb")
     job = await start(orders)
+    assert OTHER in await stopped(job)
+    assert (await orders.booked(), orders.receipts) == ("axb", ["a 1"])
+    await job.resume(changed=changed)
     await job.result()
-
-    [warning] = await warnings_of(job)
-    assert "the first one stands" in warning
-    assert await orders.booked() == "axb"
+    assert await orders.booked() == booked
 
 
-@pytest.mark.parametrize("again", ["resume", "retry"])
 @pytest.mark.parametrize(
-    "letters",
-    [("a", "ba", "a", "ab"), ("ab", "bc", "ab", "abc"), ("a", "bca", "ac", "acb")],
-    ids=["a new one first", "the first is done", "after a new job"],
+    ("first", "later", "booked"),
+    [("a", "ba", "ab"), ("ab", "bc", "abc"), ("a", "bca", "abc")],
+    ids=["a new one first", "the first is done", "two new ones"],
 )
-async def test_shifted_messages_halt_the_job_and_are_then_sent_once(host, start, again, letters):
-    first, later, halted, booked = letters
+async def test_shifted_messages_stop_the_job_and_are_then_sent_once(host, start, first, later, booked):
     orders = Orders(host, first, later)
     job = await start(orders)
-    with pytest.raises(JobFailedError, match=SHIFTED):
-        await job.result()
-    assert await orders.booked() == halted
+    assert OTHER in await stopped(job)
+    assert await orders.booked() == first
 
-    await getattr(job, again)()
+    await job.resume(changed="run")
     await job.result()
     assert await orders.booked() == booked
     assert "".join(receipt[0] for receipt in orders.receipts) == later
 
 
-async def test_reworded_message_that_was_not_awaited_is_sent_too_with_one_warning(host, start):
+async def test_reworded_message_that_was_not_awaited_is_not_sent_too(host, start):
     class Unawaited(Orders):
         async def book(self, _=None):
             await self.runtime.submit(self.later if calls["mail"] else self.first, LEDGER)
             await flaky("mail")
 
     orders = Unawaited(host, "a", "A")
-    [warning] = await warnings_of(await start(orders))
-    assert "the submit to ledger/jobs had its effect in an earlier attempt" in warning
-    assert await orders.booked() == "aA"
-
-
-async def test_halt_comes_before_the_handler_sees_a_result_that_is_known_to_be_wrong(host):
-    orders = Orders(host, "ab", "bc")
-    await reach(await orders.in_a_job(), "failed")
-    assert orders.receipts == ["b 2"]
-
-
-async def test_loop_over_the_remaining_items_halts_if_its_last_submit_was_not_awaited(host):
-    async def parent(_):
-        if not calls["mail"]:
-            await (await host.submit("a", LEDGER)).result()
-        await host.submit("b", LEDGER)
-        await flaky("mail")
-        await host.submit("c", LEDGER)
-
-    job = await host.submit(script(parent), ACTOR, retry=AGAIN)
-    with pytest.raises(JobFailedError, match=SHIFTED):
-        await job.result()
+    assert OTHER in await stopped(await start(orders))
+    assert await orders.booked() == "a"
 
 
 async def test_new_message_in_the_position_of_a_failed_child_does_not_halt(host):
@@ -143,7 +138,7 @@ async def test_new_message_in_the_position_of_a_failed_child_does_not_halt(host)
     assert (calls["charge a"], calls["charge b"], await warnings_of(job)) == (2, 1, ())
 
 
-async def test_concurrent_tasks_in_another_order_may_have_a_message_that_varies(host):
+async def test_concurrent_tasks_in_another_order_stop_at_a_message_that_varies(host):
     async def book(text, delay_s):
         await asyncio.sleep(delay_s)
         await host.submit(text, LEDGER)
@@ -153,7 +148,7 @@ async def test_concurrent_tasks_in_another_order_may_have_a_message_that_varies(
         await asyncio.gather(*map(book, (f"time {calls['parent']}", "tea"), delays))
         await wait_for_signal("go")
 
-    await (await signalled(host, parent)).result()
+    assert OTHER in await why_blocked(await signalled(host, parent))
     assert await lines_of(host, "jobs") == ["time 1", "tea"]
 
 

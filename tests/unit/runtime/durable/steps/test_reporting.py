@@ -23,8 +23,8 @@ from zmqagents.runtime.telemetry.metrics import metrics_of
 
 
 @pytest.mark.parametrize("clicks", [0, 2])
-async def test_unread_signals_are_logged_and_counted_without_failing_a_strict_job(start_host, caplog, clicks):
-    host, clicked = await start_host(Actor, strict_replay=True), asyncio.Event()
+async def test_unread_signals_are_logged_and_counted(start_host, caplog, clicks):
+    host, clicked = await start_host(Actor), asyncio.Event()
 
     async def approved(agent):
         await wait_for_signal("go")
@@ -60,18 +60,9 @@ async def test_signal_is_counted_if_the_job_never_waits(start_host, has_step):
     assert (await host.stats()).unread_signals == {"actor": 1}
 
 
-@pytest.mark.parametrize("commit", [False, True])
-async def test_forced_replay_warns_of_a_change_unless_it_is_committed(start_host, commit):
-    async def booking(agent):
-        await step.options(commit=commit)("book", agent.notes.append, "tea")
-
-    job = await (await start_host(Actor, always_replay=True)).submit(script(booking), ACTOR)
-    assert ["which a crash would lose" in one for one in await warnings_of(job)] == ([] if commit else [True])
-
-
 @pytest.mark.parametrize("is_own_call", [False, True])
 async def test_forced_replay_does_not_blame_a_step_for_another_handler(start_host, is_own_call):
-    host, noted = await start_host(Actor, always_replay=True, strict_replay=True), asyncio.Event()
+    host, noted = await start_host(Actor, always_replay=True), asyncio.Event()
 
     async def note(agent):
         agent.notes.append("tea")
@@ -88,7 +79,7 @@ async def test_forced_replay_does_not_blame_a_step_for_another_handler(start_hos
 
 
 async def test_forced_replay_does_not_blame_a_step_for_a_background_task(start_host):
-    host, agents, noted = await start_host(Actor, always_replay=True, strict_replay=True), [], asyncio.Event()
+    host, agents, noted = await start_host(Actor, always_replay=True), [], asyncio.Event()
 
     async def work(agent):
         agents.append(agent)
@@ -121,7 +112,7 @@ async def test_lines_guarded_by_is_replaying_run_once(host):
 
     async def logged(agent):
         log("start")
-        await step(f"new in attempt {calls['logged']}", log, "inside")
+        await step.options(added=True)(f"new in attempt {calls['logged']}", log, "inside")
         await step("pay", paid, "pay")
         log("paid")
         await wait_for_signal("go")

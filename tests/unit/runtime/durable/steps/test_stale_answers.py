@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from uuid import uuid4
 
 import pytest
@@ -18,9 +19,9 @@ from tests.unit.runtime.durable.steps.scripts import (
     paid,
     reach,
     script,
-    warnings_of,
+    why_blocked,
 )
-from zmqagents import JobFailedError, Retry, step
+from zmqagents import Retry, step
 
 AGAIN = Retry(attempts=3, backoff_s=0)
 
@@ -68,52 +69,53 @@ def cut_off_by_handler(host, function):
 
 
 @pytest.mark.parametrize("cut_off", [cut_off_by_attempt, cut_off_by_handler])
-@pytest.mark.parametrize("function", [locking, polling])
-async def test_lock_or_poll_gets_a_warning_before_it_runs_again(start_host, function, cut_off):
-    job = await cut_off(await start_host(Actor, Soloist, strict_replay=True), function)
-    with pytest.raises(JobFailedError, match=r"step 'work' runs again .* fresh message_id"):
-        await job.result()
+@pytest.mark.parametrize(("changed", "applied"), [("keep", 2), ("run", 4)])
+async def test_step_that_has_released_its_lock_is_blocked_before_it_goes_on(host, cut_off, changed, applied):
+    job = await cut_off(host, locking)
+    assert "step 'work' made a call while it was cut off" in await why_blocked(job)
     assert calls["work"] == 1
+    await job.resume(changed=changed)
+    await job.result()
+    assert calls["applied"] == applied
 
 
-async def test_poll_gets_a_warning_after_a_crash_and_keeps_its_ids(start_host, kill):
+async def test_poll_keeps_its_ids_after_a_crash(start_host, kill):
     await start_host(Soloist)
     first = await start_host(Actor, drain_timeout_s=0)
     job = await first.submit(script(lambda agent: step("work", polling, agent)), ACTOR)
     await eventually(lambda: calls["work"])
     kill(first)
-    [warning] = await warnings_of((await start_host(Actor)).job(ACTOR, job.id))
-    assert ("fresh message_id" in warning, calls["applied"]) == (True, 2)
+    await (await start_host(Actor)).job(ACTOR, job.id).result()
+    assert calls["applied"] == 2
 
 
-async def test_lock_gets_a_warning_after_its_worker_has_stopped(start_host):
+async def test_lock_is_blocked_after_its_worker_has_stopped(start_host):
     await start_host(Soloist)
     first = await start_host(Actor, drain_timeout_s=0.1)
     job = await first.submit(script(lambda agent: step("work", locking, agent)), ACTOR)
     await eventually(lambda: calls["work"])
     second = await start_host(Actor)
     await first.stop()
-    [warning] = await warnings_of(second.job(ACTOR, job.id))
-    assert "fresh message_id" in warning
+    assert "made a call while it was cut off" in await why_blocked(second.job(ACTOR, job.id))
 
 
 @pytest.mark.parametrize("function", [locking, polling])
-async def test_fresh_ids_ask_again_without_a_warning(host, function):
+async def test_fresh_ids_ask_again(host, function):
     job = await cut_off_by_attempt(host, function, lambda: uuid4().hex)
-    assert (await warnings_of(job), calls["applied"]) == ((), 4)
+    assert (await job.result(), calls["applied"]) == ("None", 4)
 
 
 @pytest.mark.parametrize("function", [locking, polling])
-async def test_steps_own_timeout_asks_again_without_a_warning(host, function):
+async def test_steps_own_timeout_asks_again(host, function):
     job = await host.submit(script(lambda agent: step.options(timeout_s=1, retry=AGAIN)("a", function, agent)), ACTOR)
-    assert (await warnings_of(job), calls["applied"]) == ((), 4)
+    assert (await job.result(), calls["applied"]) == ("None", 4)
 
 
-async def test_different_calls_are_applied_once_without_a_warning(host):
-    assert (await warnings_of(await cut_off_by_attempt(host, two_calls)), calls["applied"]) == ((), 2)
+async def test_different_calls_are_applied_once(host):
+    assert (await (await cut_off_by_attempt(host, two_calls)).result(), calls["applied"]) == ("None", 2)
 
 
-async def test_step_that_never_runs_again_gets_no_warning(host):
+async def test_step_that_never_runs_again_blocks_nothing(host):
     job = await host.submit(script(lambda agent: step("work", locking, agent)), ACTOR, attempt_timeout_s=1)
     assert not (await reach(job, "failed")).warnings
 
@@ -128,15 +130,20 @@ async def draft(agent, new_id=lambda: None):
 
 
 @pytest.mark.parametrize(("of_step", "of_job"), [(AGAIN, None), (None, AGAIN)])
-async def test_retry_that_rejects_the_same_child_gets_a_warning(host, of_step, of_job):
+async def test_retry_that_rejects_the_same_child_says_so_in_its_error(host, of_step, of_job):
     editor = script(lambda agent: step.options(retry=of_step)("draft", draft, agent))
-    [warning] = await warnings_of(await host.submit(editor, ACTOR, retry=of_job))
-    assert ("fresh job_id" in warning, calls["applied"]) == (True, 1)
+    status = await reach(await host.submit(editor, ACTOR, retry=of_job), "failed")
+    assert ("fresh job_id" in status.last_error, calls["applied"]) == (True, 1)
 
 
-async def test_fresh_job_id_gets_another_child(host):
-    editor = script(lambda agent: step.options(retry=AGAIN)("draft", draft, agent, lambda: uuid4().hex))
-    assert not (await reach(await host.submit(editor, ACTOR), "succeeded")).warnings
+@pytest.mark.parametrize("is_step", [False, True])
+async def test_fresh_job_id_gets_another_child(host, is_step):
+    async def editor(agent):
+        work = partial(draft, agent, lambda: uuid4().hex)
+        await (step.options(retry=AGAIN)("draft", work) if is_step else work())
+
+    await (await host.submit(script(editor), ACTOR, retry=None if is_step else AGAIN)).result()
+    assert calls["applied"] == 2
 
 
 async def test_retry_that_succeeds_with_the_same_child_gets_no_warning(host):
