@@ -3,8 +3,8 @@
 import asyncio
 
 from tests.twins.clock import wall_s
-from tests.unit.runtime.durable.steps.scripts import after_a_wait, calls, paid
-from zmqagents import step
+from tests.unit.runtime.durable.steps.scripts import ACTOR, after_a_wait, calls, paid, script, why_blocked
+from zmqagents import step, wait_for_signal
 
 
 async def find_courier(order):
@@ -46,13 +46,17 @@ async def test_timeout_expires_again_when_a_later_step_is_already_waiting(host):
     assert await after_a_wait(host, order) == ("refunded", "refunded")
 
 
-async def test_waits_do_not_add_up_after_a_deploy_has_removed_the_timeouts(host):
+async def test_deploy_that_has_removed_the_timeouts_is_blocked_and_its_waits_do_not_add_up(host):
     async def orders(_):
         started_s = wall_s()
-        timeout_s = None if is_replay() else 1
+        timeout_s = None if calls["orders"] > 1 else 1
         outcomes = {await ship_or_refund(timeout_s, f"order {number}") for number in range(8)}
-        return outcomes, wall_s() - started_s
+        await wait_for_signal("go")
+        return outcomes, wall_s() - started_s < 20  # the times at which they had expired add up to 36 s
 
-    _, (outcomes, duration_s) = await after_a_wait(host, orders)
-    assert outcomes == {"shipped"}
-    assert duration_s < 20  # in virtual time; the times at which they had expired add up to 36 s
+    job = await host.submit(script(orders), ACTOR)
+    await asyncio.sleep(9)
+    await job.signal("go")
+    assert "step 'ship order 0' would run" in await why_blocked(job)
+    await job.resume(changed="run")
+    assert await job.result() == repr(({"shipped"}, True))

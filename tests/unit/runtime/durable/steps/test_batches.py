@@ -121,7 +121,8 @@ async def test_equal_messages_of_items_are_different_children(host):
 async def test_children_around_the_failure_and_between_loops_are_each_submitted_once(host, failing, fails_in):
     async def departments(agent):
         async def note(text):
-            return await (await agent.runtime.submit(text, SOLOIST, in_s=600)).message()
+            job_id = text if text.startswith("start") else None  # else it could be a changed "slip"
+            return await (await agent.runtime.submit(text, SOLOIST, job_id=job_id, in_s=600)).message()
 
         errors, notes = [], []
         for department in ["ab", "cd"]:
@@ -188,6 +189,8 @@ async def test_item_that_an_operator_runs_again_gets_steps_and_waits_of_its_own(
     with pytest.raises((JobFailedError, RemoteCallError, ExceptionGroup)):
         await job.result()
     await job.resume(rerun=["charge-0"])
+    assert "wait 'address' follows a step that has run again" in await why_blocked(job)
+    await job.resume(changed="run")
     assert (await job.result(), await warnings_of(job)) == (shipped_once(3), ())
 
 

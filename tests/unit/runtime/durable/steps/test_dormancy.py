@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from itertools import product
 
 import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, TypeSubscription, event, rpc
@@ -261,7 +262,7 @@ async def test_another_host_gets_the_cluster_wide_slot_of_a_dormant_job(start_ho
     await asyncio.gather(*(job.result() for job in jobs))
 
 
-async def test_finally_block_may_call_its_own_agent(host):
+async def test_finally_block_calls_its_own_agent_only_at_the_end(host):
     async def polite(agent):
         await warm_up()
         try:
@@ -270,8 +271,10 @@ async def test_finally_block_may_call_its_own_agent(host):
             seen.append(await agent.send_message(script(look), agent.id))
 
     job = await dormant(host, polite)
-    assert (await host.send_message(script(look), SOLOIST), seen) == ("0", ["0"])
-    assert "a call to soloist/1" in (await job.status()).warnings[0]
+    assert (await host.send_message(script(look), SOLOIST), seen) == ("0", [])
+    await job.signal("go")
+    await job.result()
+    assert seen == ["0"]
 
 
 async def test_long_wait_ends_the_stay(host, monkeypatch):
@@ -291,7 +294,7 @@ async def test_job_that_polls_while_it_holds_a_lock_does_not_starve_others(host,
     async def poller(_):
         await warm_up()
         async with lock:
-            while not await step("poll", len, seen):
+            while not await step("poll", seen.__len__):
                 await durable_sleep("pause", 0.2)
 
     job = await dormant(host, poller)
@@ -338,8 +341,11 @@ async def test_job_does_not_stay_beside_another_handler_of_its_agent(host):
     await other.result()
 
 
-@pytest.mark.parametrize("agent", [ACTOR, SOLOIST], ids=str)
-@pytest.mark.parametrize("where", ["outside steps", "in a step", "with commit"])
+@pytest.mark.parametrize(
+    ("agent", "where"),
+    [(SOLOIST, "outside steps"), *product([ACTOR, SOLOIST], ["in a step", "with commit"])],
+    ids=str,
+)
 async def test_changes_of_state_end_as_they_do_with_replays(host, monkeypatch, agent, where):
     async def changing(agent):
         await warm_up()
@@ -357,7 +363,7 @@ async def test_changes_of_state_end_as_they_do_with_replays(host, monkeypatch, a
         outcomes.append((await job.result(), (await job.status()).warnings))
         monkeypatch.setattr(dormancy, "MAX_STAY_S", 0)
     assert outcomes[0] == outcomes[1]
-    assert (calls["changing staying"], calls["changing replayed"]) == (2 if where == "with commit" else 5, 5)
+    assert (calls["changing staying"], calls["changing replayed"]) == (5 if where == "outside steps" else 2, 5)
 
 
 # -- wide fan-outs

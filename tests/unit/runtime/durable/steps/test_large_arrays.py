@@ -5,7 +5,7 @@ import asyncio
 import numpy as np
 import pytest
 
-from tests.unit.runtime.durable.steps.scripts import ACTOR, calls, reach, script, signalled, warnings_of
+from tests.unit.runtime.durable.steps.scripts import ACTOR, calls, reach, script, signalled, warnings_of, why_blocked
 from zmqagents import step, wait_for_signal
 from zmqagents.runtime.durable.replay import digester, digests, upgrades
 
@@ -56,13 +56,12 @@ async def test_neither_a_replayed_step_nor_a_new_one_lists_its_array(host, liste
     assert (calls["film"], listed) == (2, [])
 
 
-async def test_replay_with_another_array_warns(host):
+async def test_replay_with_another_array_is_blocked(host):
     async def film(_):
         await step("total", total, PICTURE + calls["film"])
         await wait_for_signal("go")
 
-    [warning] = await warnings_of(await signalled(host, film))
-    assert "other arguments" in warning
+    assert "other arguments" in await why_blocked(await signalled(host, film))
 
 
 async def test_replay_accepts_the_digests_of_lists(host, monkeypatch):

@@ -149,7 +149,7 @@ async def mirror(runtime, make, name="mirror"):
 
 @pytest.fixture
 async def host(start_host):
-    return await start_host(Actor, strict_replay=True)
+    return await start_host(Actor)
 
 
 @pytest.fixture

@@ -13,6 +13,7 @@ from tests.unit.runtime.durable.steps.scripts import ACTOR, Actor, calls, flaky,
 from zmqagents import Retry, durable_sleep, patched, step, wait_for_job, wait_for_signal
 
 OTHER = AgentId("actor", "2")
+added = step.options(added=True)
 
 
 async def child(agent):
@@ -143,18 +144,6 @@ async def test_deleting_the_call_gives_no_warning(host):
     assert [one.name for one in await job.steps()] == ["fraud"]
 
 
-async def test_step_that_stays_unreached_does_not_count(host):
-    async def old(agent):
-        await step("removed", paid, "removed")
-        await wait_for_signal("go")
-
-    async def new(agent):
-        await wait_for_signal("go")
-        return await patched("change")
-
-    assert await (await after_deploy(host, old, new)).result() == "True"
-
-
 @pytest.mark.parametrize("kind", [kind for kind in STORED if kind != "submit with an id"])
 async def test_patch_is_false_after_added_steps_in_a_job_that_had_passed_it(after_crash, kind):
     async def old(agent):
@@ -162,8 +151,8 @@ async def test_patch_is_false_after_added_steps_in_a_job_that_had_passed_it(afte
         await step("cut off", hang)
 
     async def new(agent):
-        await step("added", paid, "added")
-        await asyncio.gather(*(step(name, paid, name) for name in "xy"))
+        await added("added", paid, "added")
+        await asyncio.gather(*(added(name, paid, name) for name in "xy"))
         return await patched("before"), await old(agent), await patched("after")
 
     assert await after_crash(old, new) == "(False, None, True)"
@@ -177,7 +166,7 @@ async def test_patch_is_false_after_an_added_step_in_a_job_that_was_retried(afte
 
     async def new(agent):
         await step("draft", flaky, "draft")
-        await step("audit", paid, "audit")
+        await added("audit", paid, "audit")
         return await step("pay" if await patched("billing") else "charge", paid, "charge")
 
     await after_crash(old, new)
@@ -190,7 +179,7 @@ async def test_waiting_job_is_not_charged_again_after_an_added_step(host):
         await wait_for_signal("go")
 
     async def new(agent):
-        await step("audit", paid, "audit")
+        await added("audit", paid, "audit")
         await step("pay" if await patched("billing") else "charge", paid, "charge")
         await wait_for_signal("go")
 
@@ -198,28 +187,10 @@ async def test_waiting_job_is_not_charged_again_after_an_added_step(host):
     assert (calls["audit"], calls["charge"]) == (1, 1)
 
 
-async def test_removed_step_does_not_count_after_the_step_that_followed_it(host):
-    async def old(agent):
-        await step("removed", paid, "removed")
-        await step("kept", paid, "kept")
-        await step("ship", flaky, "ship")
-
-    async def new(agent):
-        await step("kept", paid, "kept")
-        await step("ship", paid, "ship")
-        return await patched("change")
-
-    job = await host.submit(script(old), ACTOR, retry=Retry(attempts=1))
-    await reach(job, "failed")
-    scripts["old"] = new
-    await job.resume()
-    assert await job.result() == "True"
-
-
 async def test_step_that_reported_a_failed_attempt_does_not_make_a_new_job_old(host):
     async def handler(agent):
         if not calls["report"]:
-            await step("report", paid, "report")
+            await added("report", paid, "report")
             raise ConnectionError
         await step("a", paid, "a")
         return await patched("change")

@@ -10,8 +10,8 @@ from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, UnknownP
 from autogen_core import type_subscription as subscription
 from pydantic import BaseModel, Field
 
-from tests.unit.runtime.durable.steps.scripts import Actor, calls, paid, signalled, warnings_of
-from zmqagents import JobConflictError, idempotent, step, wait_for_signal
+from tests.unit.runtime.durable.steps.scripts import Actor, calls, paid, signalled, warnings_of, why_blocked
+from zmqagents import JobBlockedError, JobConflictError, idempotent, step, wait_for_signal
 
 TILL, TOPIC, NIGHTLY = AgentId("till", "ann"), TopicId("charges", "ann"), "0 2 * * *"
 
@@ -55,7 +55,7 @@ class Till(RoutedAgent):
 @pytest.fixture
 async def host(start_host):
     await start_host(Till)
-    return await start_host(Actor, strict_replay=True)
+    return await start_host(Actor)
 
 
 def sent(type_name, **fields):
@@ -85,16 +85,13 @@ async def test_equal_events_are_each_applied_once_after_a_field_is_added(host):
 
 
 async def test_added_event_that_differs_only_in_the_new_field_is_applied(host):
-    applied, [warning] = await replayed(host, [sent("Charge", euros=20)], [Charge(20, "fee"), Charge(20)])
-    assert applied == "sale fee"
-    assert "another Charge than before" in warning
+    assert await replayed(host, [sent("Charge", euros=20)], [Charge(20, "fee"), Charge(20)]) == ("sale fee", ())
 
 
-async def test_event_with_a_default_id_names_the_field_without_stopping_a_strict_job(host):
-    applied, [warning] = await replayed(host, [Order()], [Order()])
-    assert applied == "order order"
-    assert "another Order (with a default_factory for id)" in warning
-    assert "publish it in a step" in warning
+async def test_event_with_a_default_id_blocks_the_job(host):
+    with pytest.raises(JobBlockedError, match=r"the event Order for .* has another message"):
+        await replayed(host, [Order()], [Order()])
+    assert await host.send_message("applied", TILL) == "order"
 
 
 # -- jobs and calls ------------------------------------------------------------------------------------------------
@@ -109,7 +106,7 @@ async def test_job_stored_without_its_default_id_is_logged_once(host, caplog):
     assert caplog.text.count("its Order was stored without id, so the default_factory") == 1
 
 
-async def test_loop_in_another_order_goes_on_and_is_told_to_sort(start_host):
+async def test_loop_in_another_order_is_blocked(start_host):
     async def bill(_):
         for number, name in enumerate("ab" if calls["bill"] == 1 else "ba"):
             await step("bill", paid, name)
@@ -117,9 +114,7 @@ async def test_loop_in_another_order_goes_on_and_is_told_to_sort(start_host):
                 await wait_for_signal("go")
 
     job = await signalled(await start_host(Actor), bill)
-    await job.result()
-    [warning] = await warnings_of(job)
-    assert "A loop over a set needs sorted()" in warning
+    assert ("other arguments" in await why_blocked(job), calls["a"], calls["b"]) == (True, 1, 0)
 
 
 @pytest.mark.parametrize("text", ["", "long " * 20_000], ids=["small", "large"])

@@ -79,7 +79,7 @@ def roll_forward(host, start_host):
 
 
 async def in_a_step(agent):
-    await step("checkout", old, agent)
+    await step.options(added=True)("checkout", old, agent)
 
 
 async def in_a_loop(agent):
@@ -168,7 +168,7 @@ async def test_changes_of_the_blocked_attempt_are_rolled_back(host):
 
 async def test_running_step_finishes_before_the_job_is_blocked_and_no_other_begins(host):
     async def mail():
-        await step("mail", asyncio.sleep, 0.2)
+        await step.options(added=True)("mail", asyncio.sleep, 0.2)
         await run("archive")
 
     async def concurrent(agent):

@@ -20,9 +20,18 @@ import pytest
 
 from tests.support.clusters import eventually
 from tests.twins.clock import wall_s
-from tests.unit.runtime.durable.steps.scripts import ACTOR, Actor, after_a_wait, calls, flaky, paid, reach, script
+from tests.unit.runtime.durable.steps.scripts import (
+    ACTOR,
+    Actor,
+    after_a_wait,
+    calls,
+    flaky,
+    paid,
+    reach,
+    script,
+)
 from tests.unit.runtime.durable.workers import gates
-from zmqagents import JobError, Retry, durable_sleep, sleep_until, step, wait_for_signal
+from zmqagents import JobBlockedError, JobError, Retry, durable_sleep, sleep_until, step, wait_for_signal
 from zmqagents.runtime.durable.replay import identities, order, steps
 from zmqagents.runtime.serialization.tagged import compiler
 
@@ -188,7 +197,7 @@ async def test_step_that_a_task_group_cancelled_runs_in_the_retry(host, monkeypa
             async with asyncio.TaskGroup() as tasks:
                 results = tasks.create_task(step("slow", slow)), tasks.create_task(step("bad", flaky, "bad"))
         finally:
-            await step("log", paid, "log")
+            await paid("log")
         return [one.result() for one in results]
 
     monkeypatch.setattr(order, "PAUSE_S", 3_600)
@@ -271,7 +280,7 @@ async def test_race_has_the_same_winner_in_a_replay(host):
 
 async def test_race_keeps_its_winner_when_a_deploy_adds_and_removes_steps_before_it(host):
     async def deployed(agent):
-        await asyncio.ensure_future(step("old" if calls["twice"] == 1 else "new", paid, "other"))
+        await asyncio.ensure_future(step.options(added=True)("old" if calls["twice"] == 1 else "new", paid, "x"))
         return await race(agent)
 
     assert await after_a_wait(host, deployed) == (["quick", "slow"], ["quick", "slow"])
@@ -324,15 +333,6 @@ async def test_step_that_catches_its_cancellation_has_the_same_outcome_in_a_repl
     assert calls["write"] == 1
 
 
-async def test_abandoned_step_runs_once_changed_code_no_longer_cancels_it(host):
-    async def changed(_):
-        if calls["twice"] == 1:
-            return await caught(asyncio.wait_for(step("slow", gates["never"].wait), 0.01))
-        return await step("slow", paid, "slow")
-
-    assert await after_a_wait(host, changed) == ("TimeoutError()", "slow 1")
-
-
 @pytest.mark.parametrize(("delay_s", "winner"), [(0, "signal"), (1.1, "sleep")])
 async def test_race_across_an_outage_is_won_by_what_came_first(host, start_host, delay_s, winner):
     async def racing(_):
@@ -378,9 +378,9 @@ async def test_concurrent_steps_of_one_name_are_matched_by_their_arguments(host,
     assert not caplog.messages
 
 
-async def test_concurrent_steps_with_varying_arguments_are_matched_by_order_with_a_warning(host, caplog):
-    first, replayed = await after_a_wait(host, letters((0, 0, 0), lambda customer: f"{customer} {calls['twice']}"))
-    assert (first, caplog.text.count("with other arguments")) == (replayed, 1)
+async def test_concurrent_steps_with_varying_arguments_are_blocked(host):
+    with pytest.raises(JobBlockedError, match="step 'write' has other arguments"):
+        await after_a_wait(host, letters((0, 0, 0), lambda customer: f"{customer} {calls['twice']}"))
 
 
 async def test_step_that_was_cut_off_does_not_take_the_result_of_its_namesake(start_host, kill):
@@ -498,7 +498,11 @@ async def test_results_and_exceptions_survive_a_renamed_module(host, start_host,
 
         with suppress(models.NoStockError):
             await step("order", order)
-        values = await step("offer", models.Offer, calls["shop"]), await step("pair", models.ShopPair, 1, calls["shop"])
+        stored = step.options(compare=False)
+        values = (
+            await stored("offer", models.Offer, calls["shop"]),
+            await stored("pair", models.ShopPair, 1, calls["shop"]),
+        )
         await wait_for_signal("go")
         return values, [type(one).__module__ for one in values]
 

@@ -17,14 +17,14 @@ from tests.unit.runtime.durable.steps.scripts import (
     calls,
     flaky,
     paid,
+    reach,
     script,
-    signalled,
     warnings_of,
+    why_blocked,
 )
 from tests.unit.runtime.durable.workers import gates
 from zmqagents import (
     JobError,
-    JobFailedError,
     MessageTooLargeError,
     PeerLost,
     Retry,
@@ -89,8 +89,7 @@ async def saga_in_a_step(agent):
 async def test_outage_that_may_have_been_compensated_waits_for_an_operator(start_host, function, always_replay):
     name = "outer" if function is saga_in_a_step else "ship"
     job = await (await start_host(Actor, Soloist, always_replay=always_replay)).submit(script(function), ACTOR)
-    with pytest.raises(JobFailedError, match=rf"may have compensated .* resume\(rerun=\['{name}'\]\)"):
-        await job.result()
+    assert f"may have compensated for the failure of step '{name}'" in await why_blocked(job)
     assert calls["ship"] == 1
     assert await job.resume(rerun=[name])
     assert (await job.result(), await warnings_of(job)) == ("'ship'", ())
@@ -104,8 +103,7 @@ async def test_outage_outside_a_step_that_was_compensated_waits_too(host):
             await step("refund", paid, "refund")
             raise
 
-    with pytest.raises(JobFailedError, match="step 'refund' may have compensated"):
-        await (await host.submit(script(careless), ACTOR)).result()
+    assert "step 'refund' may have compensated" in await why_blocked(await host.submit(script(careless), ACTOR))
 
 
 @pytest.mark.parametrize("collects", [False, True])
@@ -196,8 +194,7 @@ async def test_batch_retries_the_items_whose_failures_it_raises(host, exception_
 
 async def test_batch_whose_retries_are_futile_says_so_and_can_be_rerun(caller):
     job = await caller.submit(batch_that_raises(raise_another), ACTOR, retry=AGAIN)
-    [warning] = await warnings_of(job)
-    assert "step 'item-1', 'item-3' failed, and no retry runs it again" in warning
+    assert "No retry has run step 'item-1', 'item-3' again" in (await reach(job, "failed")).last_error
     with pytest.raises(JobError, match="no failed step 'item-0' to run again; it has 'item-1', 'item-3'"):
         await job.resume(rerun=["item-0"])
     with pytest.raises(TypeError, match="a list of the names"):
@@ -269,10 +266,8 @@ async def test_step_that_has_returned_as_its_handler_gave_up_does_not_run_again(
     assert calls["cashier"] == 2
 
 
-@pytest.mark.parametrize(("items", "children"), [(1, 1), (3, 4)])
-async def test_varying_message_after_a_retried_step_gets_no_new_child_in_each_replay(host, items, children):
-    """Nothing follows the last of three submits in the first attempt, so its next message is a new one."""
-
+@pytest.mark.parametrize("items", [1, 3])
+async def test_varying_message_after_a_retried_step_gets_no_second_child(host, items):
     async def batch(agent):
         errors = []
         for item in range(items):
@@ -285,6 +280,8 @@ async def test_varying_message_after_a_retried_step_gets_no_new_child_in_each_re
             raise_group(errors)
         await wait_for_signal("go")
 
-    job = await signalled(host, batch, retry=AGAIN)
-    assert "was replayed with another message" in (await warnings_of(job))[0]
-    assert len([one async for one in host.jobs(SOLOIST)]) == children
+    job = await host.submit(script(batch), ACTOR, retry=AGAIN)
+    await asyncio.sleep(1)
+    await job.signal("go")
+    assert "has another message" in await why_blocked(job)
+    assert len([one async for one in host.jobs(SOLOIST)]) == items

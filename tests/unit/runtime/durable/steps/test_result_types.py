@@ -12,9 +12,16 @@ from zoneinfo import ZoneInfo
 import pytest
 from pydantic import BaseModel
 
-from tests.unit.runtime.durable.steps.scripts import ACTOR, Actor, calls, paid, script, signalled, warnings_of
+from tests.unit.runtime.durable.steps.scripts import (
+    ACTOR,
+    calls,
+    paid,
+    script,
+    signalled,
+    warnings_of,
+    why_blocked,
+)
 from zmqagents import step, wait_for_signal
-from zmqagents.errors import JobFailedError
 
 BERLIN = ZoneInfo("Europe/Berlin")
 NINE = datetime(2027, 3, 24, 9, tzinfo=BERLIN)
@@ -99,9 +106,8 @@ async def test_nested_value_is_replayed_as_it_was(host, value):
         ([Settings(a=1)], "class Settings of result[0]"),
     ],
 )
-async def test_replay_warns_of_what_could_not_be_stored(host, value, loss):
-    [warning] = await warnings_of(await replayed(host, value))
-    assert warning.startswith(f"step 'load' was replayed without the {loss},")
+async def test_replay_is_blocked_at_what_could_not_be_stored(host, value, loss):
+    assert f"step 'load' would be replayed without the {loss}." in await why_blocked(await replayed(host, value))
 
 
 async def test_value_that_behaves_the_same_gives_no_warning(host):
@@ -113,12 +119,10 @@ async def test_value_that_behaves_the_same_gives_no_warning(host):
     assert await warnings_of(job) == ()
 
 
-async def test_strict_replay_stops_only_a_job_that_gets_the_poorer_copy(start_host):
+async def test_only_a_job_that_gets_the_poorer_copy_is_blocked(host):
     async def direct(_):
         return (await step("load", Booking, at=FOREIGN)).at.tzinfo is FOREIGN.tzinfo
 
-    host = await start_host(Actor, strict_replay=True)
     assert await (await host.submit(script(direct), ACTOR)).result() == "True"
-    with pytest.raises(JobFailedError, match="time zone"):
-        await (await replayed(host, Booking(at=FOREIGN))).result()
+    assert "time zone" in await why_blocked(await replayed(host, Booking(at=FOREIGN)))
     assert calls["pay"] == 0

@@ -112,7 +112,7 @@ async def test_handler_that_ends_early_is_blocked_and_not_finished(host, ending)
             raise NameError("a bad deploy")
         if calls["early"] != 2:
             await step("charge", paid, "charge")
-            return await wait_for_signal("go")
+            await wait_for_signal("go")
 
     job = await signalled(host, early)
     assert f"the handler has {ending}" in await why_blocked(job)

@@ -50,9 +50,9 @@ def journal_keys(data):
     return [key for key in data.records if key.startswith("journal/")]
 
 
-async def test_retry_gets_the_stored_results_whatever_the_arguments(caller):
+async def test_retry_gets_the_stored_results_of_uncompared_steps(caller):
     async def twice(_):
-        results = [await step("ask", paid, f"prompt {calls['twice']}") for _ in range(2)]
+        results = [await step.options(compare=False)("ask", paid, f"prompt {calls['twice']}") for _ in range(2)]
         results.append(await step("sync", lambda *, base: base + calls["twice"], base=10))
         fail_once()
         return results
@@ -116,7 +116,7 @@ async def test_cancel_ends_a_step_that_has_outlived_its_failed_handler(host):
 
 async def test_new_host_replays_a_result_whose_class_no_handler_names(host, start_host):
     async def quoting(_):
-        quote = await step("quote", Quote, calls["quoting"])
+        quote = await step("quote", lambda: Quote(calls["quoting"]))
         await wait_for_signal("go")
         return quote
 
@@ -130,12 +130,12 @@ async def test_new_host_replays_a_result_whose_class_no_handler_names(host, star
 
 async def test_steps_are_matched_by_name_when_the_code_is_reordered(host):
     async def reordered(_):
-        names = "ab" if calls["reordered"] == 1 else "cba"
+        names = "ab" if calls["reordered"] == 1 else "bac"
         results = {name: await step(name, paid, name) for name in names}
         fail_once()
         return results
 
-    assert await run(host, reordered) == repr({"c": "c 1", "b": "b 1", "a": "a 1"})
+    assert await run(host, reordered) == repr({"b": "b 1", "a": "a 1", "c": "c 1"})
 
 
 async def test_names_are_counted_within_the_enclosing_step(host):

@@ -197,7 +197,7 @@ async def test_automatic_retry_replays_an_approval_and_a_manual_one_asks_again(h
             raise OSError("declined")
         return result
 
-    job = await host.submit(script(paying), ACTOR, retry=Retry(2, backoff_s=0.001))
+    job = await host.submit(script(paying), SOLOIST, retry=Retry(2, backoff_s=0.001))
     await reach(job, "waiting")
     await job.signal("approval", "stale")
     await reach(job, "failed")
