@@ -165,6 +165,18 @@ class Timer(NamedTuple):
     remaining_s: float
     is_timeout: bool
     """Whether the timer belongs to an ``asyncio.timeout`` block, rather than to a sleep or the like."""
+    task_id: int = 0
+    """The ``id`` of the task that such a timeout would cancel; 0 if it is unknown."""
+
+    def interrupts(self, tasks: Iterable[asyncio.Task[Any] | None]) -> bool:
+        """Return whether this is a timeout around one of these tasks, and not that of a library's background task."""
+        graphs = [asyncio.capture_call_graph(task, limit=0) for task in tasks if task is not None]
+        while graphs and self.is_timeout and self.task_id:
+            if (graph := graphs.pop()) is not None:
+                if id(graph.future) == self.task_id:
+                    return True
+                graphs += graph.awaited_by
+        return self.is_timeout and not self.task_id
 
 
 class Timers:
@@ -176,7 +188,7 @@ class Timers:
     def __init__(self, owner_of: Callable[[Context], object]) -> None:
         self._owner_of = owner_of
         self._scanned_s = -SCAN_S
-        self._by_owner: WeakKeyDictionary[Any, list[tuple[float, bool]]] = WeakKeyDictionary()
+        self._by_owner: WeakKeyDictionary[Any, list[tuple[float, bool, int]]] = WeakKeyDictionary()
 
     def of(self, owner: object) -> list[Timer]:
         """Return the owner's pending timers, as of up to ``SCAN_S`` ago."""
@@ -184,7 +196,7 @@ class Timers:
         if loop.time() - self._scanned_s >= SCAN_S:
             self._scan(getattr(loop, "_scheduled", ()))
             self._scanned_s = loop.time()
-        return [Timer(at_s - loop.time(), is_timeout) for at_s, is_timeout in self._by_owner.get(owner, ())]
+        return [Timer(at_s - loop.time(), is_timeout, task) for at_s, is_timeout, task in self._by_owner.get(owner, ())]
 
     def _scan(self, handles: Iterable[Any]) -> None:
         self._by_owner.clear()
@@ -195,4 +207,8 @@ class Timers:
                 continue
             module = getattr(callback, "__module__", None) or type(getattr(callback, "__self__", None)).__module__
             if module.partition(".")[0] in _TIMER_PACKAGES:  # the runtime and clients set timers of their own
-                self._by_owner.setdefault(owner, []).append((handle.when(), module == "asyncio.timeouts"))
+                is_timeout = module == "asyncio.timeouts"
+                task = getattr(getattr(callback, "__self__", None), "_task", None) if is_timeout else None
+                self._by_owner.setdefault(owner, []).append(
+                    (handle.when(), is_timeout, 0 if task is None else id(task))
+                )

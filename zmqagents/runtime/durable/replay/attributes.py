@@ -23,7 +23,6 @@ from zmqagents.runtime.durable.replay.digester import (
     PLAIN,
     SCALARS,
     Digester,
-    digest_of,
     digest_of_encoded,
     is_run_context,
 )
@@ -62,11 +61,11 @@ is_plain_class = ByClass(_is_plain_class)
 
 
 def digest_of_attributes(objects: list[Any], *, is_ordered: bool) -> bytes:
-    """Hash the public plain attributes of these objects. ``is_ordered`` is false if a set has held some of them."""
+    """Hash the public plain attributes of each object. ``is_ordered`` is false if a set has held some of them."""
     digests = [*map(_digest_of_object, objects)]
     if not is_ordered:
         digests.sort()
-    return digest_of(b"".join(digests)) if digests[1:] else digests[0]
+    return b"".join(digests)
 
 
 def _digest_of_object(instance: Any) -> bytes:

@@ -323,7 +323,7 @@ class Order:
         if not may_overtake:
             # Another task may still be on its way to the step. Halve each pause, or many removed steps stall the job.
             missing = next(slot.entry for slot in self._batch_at(head) if slot.delivery is None)
-            self._pause_for(min(self.time_to_reach_s(missing) + PAUSE_S, MAX_PAUSE_S) / 2 ** min(self._pauses, 30))
+            self._pause_for(min(self._time_to_reach_s(missing) + PAUSE_S, MAX_PAUSE_S) / 2 ** min(self._pauses, 30))
             return False
         # Store that the pause was in vain, so that later replays don't repeat it.
         if self._is_pause_over and waiter.entry.path:
@@ -360,7 +360,7 @@ class Order:
         if not is_alone or is_next_asked:
             self._settle()
 
-    def time_to_reach_s(self, entry: Entry) -> float:
+    def _time_to_reach_s(self, entry: Entry) -> float:
         """Estimate the seconds until the handler reaches ``entry``, based on the original attempt's timing."""
         elapsed_ms = self._journal.now_ms() - self._journal.job.started_ms
         return max(entry.elapsed_ms - elapsed_ms, 0) / 1_000
@@ -369,7 +369,7 @@ class Order:
         """Return how many seconds the handler may need to cancel ``entry`` again, now that it has requested it."""
         # If a deploy has removed many timeouts, their full waits must not add up.
         if self._has_lost_timeout:
-            return self.time_to_reach_s(entry)
+            return self._time_to_reach_s(entry)
         # A slow replay may have started the timer only now, so the time that it has used doesn't count.
         return entry.elapsed_ms / 1_000
 

@@ -122,12 +122,13 @@ class Unreached:
 
     def _tick(self, verdict: asyncio.Event, order: Order, has_timers: Callable[[], object]) -> None:
         missed = self.first
-        # It first took longer, but perhaps in steps, which take no time now. A task that sleeps needs all of it.
-        is_early = missed is not None and order.time_to_reach_s(missed) > 0
         # The order holds outcomes back, as until a timeout of the handler has expired again.
-        is_expected = order.is_pausing or (is_early and has_timers())
-        self._quiet_s = 0 if is_expected else self._quiet_s + TICK_S
-        limit_s = MAX_PAUSE_S if is_early else PATIENCE_S
+        self._quiet_s = 0 if order.is_pausing else self._quiet_s + TICK_S
+        # Its attempt may have spent that time in steps, which take none now. A task that sleeps needs all of it.
+        needed_s = 0 if missed is None else missed.elapsed_ms / 1_000
+        if self._quiet_s > MAX_PAUSE_S and not has_timers():
+            needed_s = 0
+        limit_s = needed_s + PATIENCE_S
         if missed is None or self._quiet_s > limit_s or self._journal.is_lost:
             verdict.set()
         else:

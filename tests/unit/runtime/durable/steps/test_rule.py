@@ -218,11 +218,13 @@ async def test_cancelled_job_cleans_up_despite_a_difference(host):
     await eventually(lambda: calls["release"] == 1)
 
 
-@pytest.mark.parametrize("form", ["timeout", "wait_for"])
+@pytest.mark.parametrize("form", ["timeout", "wait_for", "gather"])
 async def test_wait_under_a_long_asyncio_timeout_is_blocked_until_an_operator_accepts_that(host, form):
     async def offer(_):
         if form == "wait_for":
             return await asyncio.wait_for(wait_for_signal("go"), 3_600)
+        if form == "gather":
+            return (await asyncio.ensure_future(asyncio.wait_for(asyncio.gather(wait_for_signal("go")), 3_600)))[0]
         async with asyncio.timeout(3_600):
             return await wait_for_signal("go")
 
@@ -232,6 +234,17 @@ async def test_wait_under_a_long_asyncio_timeout_is_blocked_until_an_operator_ac
     await reach(job, "waiting")
     await job.signal("go", 1)
     assert await job.result() == "1"
+
+
+async def test_timeout_in_a_background_task_of_a_library_blocks_nothing(host):
+    async def pooled(_):
+        worker = asyncio.ensure_future(asyncio.wait_for(asyncio.Event().wait(), 3_600))
+        try:
+            return await wait_for_signal("go")
+        finally:
+            worker.cancel()
+
+    assert await (await signalled(host, pooled)).result() == "None"
 
 
 async def test_forced_replay_shows_a_test_the_line_to_change():
@@ -377,9 +390,12 @@ async def test_new_field_with_a_default_goes_on(host):
     assert await job.result() == "True"
 
 
-async def test_step_that_was_cut_off_waits_for_a_slower_task(start_host, kill):
-    async def slow():
+@pytest.mark.parametrize("is_step", [False, True])
+async def test_step_that_was_cut_off_waits_for_a_slower_task(start_host, kill, is_step):
+    async def slow(agent):
         await asyncio.sleep(20)
+        if not is_step:
+            await agent.runtime.submit("never", ACTOR, in_s=3_600)
         await step("late", paid, "late")
 
     async def hang():
@@ -387,7 +403,7 @@ async def test_step_that_was_cut_off_waits_for_a_slower_task(start_host, kill):
             await asyncio.Event().wait()
 
     first = await start_host(Actor, drain_timeout_s=0)
-    job = await first.submit(script(lambda _: asyncio.gather(step("hang", hang), slow())), ACTOR)
+    job = await first.submit(script(lambda agent: asyncio.gather(step("hang", hang), slow(agent))), ACTOR)
     await asyncio.sleep(21)
     kill(first)
     await (await start_host(Actor)).job(ACTOR, job.id).result()

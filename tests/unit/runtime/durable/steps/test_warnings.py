@@ -124,7 +124,7 @@ async def test_suspension_beside_a_sleep_gets_a_warning_that_is_logged_once_for_
     for _ in range(2):
         job = await host.submit(script(lambda _: beside_a_sleep(3_600)), ACTOR)
         [warning] = (await reach(job, "waiting")).warnings
-        assert "suspended at wait 'go' beside an asyncio.sleep" in warning
+        assert "suspended at wait 'go' beside an asyncio timer" in warning
     assert len(caplog.messages) == 1
     assert lifecycle_of(host)._registry.counts.job_warnings == {"actor": 2}
 
