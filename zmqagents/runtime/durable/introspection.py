@@ -10,14 +10,14 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from contextvars import Context
 from functools import lru_cache
 from traceback import walk_tb
 from types import CodeType, CoroutineType, FrameType, FunctionType
 from typing import Any, NamedTuple
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary, WeakSet, ref
 
 SCAN_S = 0.05  # for which one scan of a loop's timers serves all jobs; a job is suspended after 0.1 s of idleness
 
@@ -165,18 +165,31 @@ class Timer(NamedTuple):
     remaining_s: float
     is_timeout: bool
     """Whether the timer belongs to an ``asyncio.timeout`` block, rather than to a sleep or the like."""
-    task_id: int = 0
-    """The ``id`` of the task that such a timeout would cancel; 0 if it is unknown."""
+    task: ref[asyncio.Task[Any]] | None = None
+    """The task that such a timeout would cancel; None if that is unknown."""
 
-    def interrupts(self, tasks: Iterable[asyncio.Task[Any] | None]) -> bool:
-        """Return whether this is a timeout around one of these tasks, and not that of a library's background task."""
-        graphs = [asyncio.capture_call_graph(task, limit=0) for task in tasks if task is not None]
-        while graphs and self.is_timeout and self.task_id:
-            if (graph := graphs.pop()) is not None:
-                if id(graph.future) == self.task_id:
-                    return True
-                graphs += graph.awaited_by
-        return self.is_timeout and not self.task_id
+    def interrupts(self, tasks: Collection[asyncio.Task[Any] | None]) -> bool:
+        """Return whether this is a timeout in work that involves these tasks, unlike a library's background task."""
+        own = None if self.task is None else self.task()
+        if own is None:
+            return self.is_timeout
+        return not _with_awaiters([own]).isdisjoint(tasks) or own in _with_awaiters(tasks)
+
+
+def is_awaited(task: asyncio.Task[Any]) -> bool:
+    """Return whether another task awaits this one, as through ``gather`` or a task group."""
+    return bool(getattr(task, "_asyncio_awaited_by", None))
+
+
+def _with_awaiters(tasks: Iterable[asyncio.Task[Any] | None]) -> set[object]:
+    """Return the tasks and all that await them, directly or not."""
+    found: set[object] = set()
+    pending: list[object] = [task for task in tasks if task is not None]
+    while pending:
+        if (task := pending.pop()) not in found:
+            found.add(task)
+            pending += getattr(task, "_asyncio_awaited_by", None) or ()
+    return found
 
 
 class Timers:
@@ -188,7 +201,9 @@ class Timers:
     def __init__(self, owner_of: Callable[[Context], object]) -> None:
         self._owner_of = owner_of
         self._scanned_s = -SCAN_S
-        self._by_owner: WeakKeyDictionary[Any, list[tuple[float, bool, int]]] = WeakKeyDictionary()
+        self._by_owner: WeakKeyDictionary[Any, list[tuple[float, bool, ref[asyncio.Task[Any]] | None]]] = (
+            WeakKeyDictionary()
+        )
 
     def of(self, owner: object) -> list[Timer]:
         """Return the owner's pending timers, as of up to ``SCAN_S`` ago."""
@@ -209,6 +224,4 @@ class Timers:
             if module.partition(".")[0] in _TIMER_PACKAGES:  # the runtime and clients set timers of their own
                 is_timeout = module == "asyncio.timeouts"
                 task = getattr(getattr(callback, "__self__", None), "_task", None) if is_timeout else None
-                self._by_owner.setdefault(owner, []).append(
-                    (handle.when(), is_timeout, 0 if task is None else id(task))
-                )
+                self._by_owner.setdefault(owner, []).append((handle.when(), is_timeout, task and ref(task)))

@@ -18,10 +18,14 @@ class DifferenceKind(Enum):
         f"{{}} has other arguments than when it ran. {_VARYING}. If its stored outcome should stand, as after an"
         " edited prompt, use step.options(compare=False)"
     )
+    RECORDED = (
+        f"{{}} has other arguments than when it ran. {_VARYING}. If its stored calls should stand, as after an edited"
+        " prompt, use recorded.options(compare=False)"
+    )
     OBJECTS = "{} has another object than when it ran. Load a loop's items in a step, and put the item into the name"
     MESSAGE = f"{{}} has another message than when it was sent. {_VARYING}, such as the time or a random id"
     PATH = f"{{}}. {_VARYING}. Guard a changed handler with patched(), or add a step with step.options(added=True)"
-    ADDED = '{}, so it has no outcome to keep. Use step.options(added=True), or resume it with changed="run"'
+    ADDED = "{}. Use step.options(added=True)"
     UNCERTAIN = "{} follows a step that has run again, and may be another item's. Put the item into its name"
     RESULT = "{}. Return plain data from a step, and convert it afterwards"
     RESPONSE = "the response to {} was too large to store, or is no message. Make the call in a step"
@@ -32,7 +36,7 @@ class DifferenceKind(Enum):
     CHANGE_LOST = "{} of the agent's state, but that was not committed. Change it after the last step and wait"
     TIMEOUT = "{} is under a timeout of asyncio, which can't expire while the job is suspended. Use timeout_s"
     CALL = "{} than before it was cut off, and both could be applied. Build the message in an earlier step"
-    CALL_EXPIRED = "{}, but the callee may have forgotten it by now, and would apply it twice. Submit a job instead"
+    EXPIRED = "{}, but the callee may have forgotten it by now, and would apply it twice. Submit a job instead"
     RESPONSES = (
         "{} made a call while it was cut off, as to release a lock, and would now get the earlier responses. Make one"
         " call per step"
@@ -48,7 +52,13 @@ class DifferenceKind(Enum):
         """Build the difference for a step or call. ``site`` is its source line, or empty if that is unknown."""
         if self is not DifferenceKind.OTHER:
             subject = abridged(subject, MAX_SUBJECT_CHARS)
-        return Difference(self.name.lower(), self.value.format(subject) + (f" ({site})" if site else ""))
+        text = self.value.format(subject) + (f" ({site})" if site else "")
+        return Difference(self.name.lower(), text if self.can_keep else f"{text}. There is no outcome to keep")
+
+    @property
+    def can_keep(self) -> bool:
+        """Whether the journal has an outcome that could stand. If not, only ``changed="run"`` continues the job."""
+        return self not in (DifferenceKind.ADDED, DifferenceKind.RESPONSE, DifferenceKind.CALL, DifferenceKind.EXPIRED)
 
     def is_kind_of(self, difference: Difference | None) -> bool:
         """Return whether a stored difference has this kind."""

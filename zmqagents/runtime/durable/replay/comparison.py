@@ -65,7 +65,8 @@ class Comparison:
         has_outcome = stored.has_result or (stored.has_ended and stored.outcome != "abandoned")
         if not has_outcome or stored.is_kept or stored.arguments in (b"", entry.arguments):
             return not entry.attributes or await self._has_same_objects(scope, entry, stored, arguments)
-        if await self._control.settle(DifferenceKind.ARGUMENTS, label_of(entry)) == "run":
+        kind = DifferenceKind.RECORDED if stored.is_marker else DifferenceKind.ARGUMENTS
+        if await self._control.settle(kind, label_of(entry)) == "run":
             return False
         # Later replays tell concurrent steps apart by the present digests.
         stored.arguments, stored.closure, stored.attributes = entry.arguments, entry.closure, entry.attributes
@@ -112,9 +113,8 @@ class Comparison:
         unreached = scope.unreached
         if unreached is None:
             return
-        if not is_renamed and (taker := unreached.taker_of(entry)) and self._control.phase not in CANCELLED:
-            self._control.note_difference(DifferenceKind.ADDED, f"step {taker!r} was added before {label_of(entry)}")
-            await self._control.halt()
+        if not is_renamed and (taker := unreached.taker_of(entry)):
+            await self._control.settle(DifferenceKind.ADDED, f"step {taker!r} was added before {label_of(entry)}")
         unreached.reach(entry)
         state = self._attempt.state
         is_last = scope.outer is None and unreached.first is None
@@ -149,7 +149,8 @@ class Comparison:
         missed, effects = unreached.first, self._attempt.effects
         if missed is None:
             return None
-        if missed.effect == "event" and not policy.compares and not (effects and effects.changed_event(missed)):
+        may_have_moved = missed.effect == "event" and not policy.compares and self._control.changed != "run"
+        if may_have_moved and not (effects and effects.changed_event(missed)):
             return missed
         if self._control.changed == "keep" and await self.until_caught_up(scope) is not None:
             return unreached.at_position_of(step)

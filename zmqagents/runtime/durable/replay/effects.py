@@ -9,7 +9,8 @@ step does. An event without one may have been added by a deploy, and needs no re
 event is sent once the replay has caught up.
 
 A background task, such as a heartbeat, gets less far in a replay, whose steps take no time. So a replay must reach only
-the records of the handler's own task. Any task stops the job if it sends another message in place of a recorded one.
+the records of the handler's own task, and of those that it has awaited to their end. Any task stops the job if it sends
+another message in place of a recorded one.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ from zmqagents.runtime.durable.core.differences import DifferenceKind
 from zmqagents.runtime.durable.core.entries import EffectKind, Ending, Entry, label_of
 from zmqagents.runtime.durable.core.handler_life import CANCEL_DELIVERED, CANCEL_PENDING
 from zmqagents.runtime.durable.core.message import Payload, encode
+from zmqagents.runtime.durable.introspection import is_awaited
 from zmqagents.runtime.durable.replay.digester import PLAIN
 from zmqagents.runtime.durable.replay.digests import digest_of_message, digest_of_value
 from zmqagents.runtime.durable.replay.identities import CLAIM_S
@@ -72,6 +74,8 @@ class _Effect(Struct, eq=False):
     handled: BaseException | None
     """The exception that the handler was handling when it began, if any."""
     message_id: bytes = b""
+    is_awaited: bool = False
+    """Whether another task makes it, and the handler has awaited that task to its end."""
     outcome: Ending = ""
     ended_ms: int = 0
     output: StepOutput | None = None
@@ -86,7 +90,10 @@ class _Records:
     def __init__(self, entries: Iterator[Entry]) -> None:
         self._by_message: dict[tuple[str, bytes], dict[int, Entry]] = {}
         self._by_position: dict[tuple[str, int], dict[int, Entry]] = {}
+        self.copies: Counter[tuple[str, bytes]] = Counter()
+        """How many records each message had."""
         for entry in sorted(entries, key=lambda entry: entry.path[0][1]):
+            self.copies[entry.path[0][0], entry.arguments] += 1
             for group in self._groups_of(entry):
                 group[entry.index] = entry
 
@@ -204,11 +211,15 @@ class Effects:
             stored = await self._settle_other_message(steps, effect)
         if stored is None:
             return None
-        if stored.is_final:  # there is nothing to keep, so either decision calls again
+        if stored.is_final:
             await steps.control.settle(DifferenceKind.RESPONSE, label_of(stored))
             await self._replace(steps, stored)
             return None
         self._records.remove(stored)
+        unreached = steps.root.unreached
+        if unreached is not None and unreached.had_one_task and unreached.is_ahead(stored):
+            stored.seen = (effect.seen,)  # later replays must give it to the same item
+            steps.journal.amend(stored)
         await steps.comparison.reach(steps.root, stored)
         return stored
 
@@ -222,7 +233,9 @@ class Effects:
     def _equal_record(self, steps: StepRunner, effect: _Effect) -> Entry | None:
         unreached = steps.root.unreached
         for stored in self._records.equal_to(effect):
-            if unreached is None or not (unreached.had_one_task and unreached.is_ahead(stored)):
+            # As in ``identities.py``, a later item's record is passed over only if the items look alike.
+            is_later = unreached is not None and unreached.had_one_task and unreached.is_ahead(stored)
+            if not is_later or self._records.copies[effect.name, stored.arguments] == 1:
                 return stored
         return None
 
@@ -339,6 +352,16 @@ class Effects:
                 effect.output = None
         self.last_seen = max(self.last_seen, effect.seen)
         self.held.append(effect)
+        if not effect.is_own and (task := asyncio.current_task()) is not None and is_awaited(task):
+            task.add_done_callback(partial(self._task_ended, effect))
+
+    def _task_ended(self, effect: _Effect, task: asyncio.Task[Any]) -> None:
+        """Make a replay reach the effect of a task that has ended by itself, unlike a heartbeat."""
+        steps = self._attempt.steps
+        effect.is_awaited = not task.cancelled()
+        if effect.is_awaited and effect.entry is not None and steps is not None and steps.control.is_recording:
+            effect.entry.is_optional = False
+            steps.journal.amend(effect.entry)
 
     def _is_cancelled_by_handler(self) -> bool:
         steps = self._attempt.steps
@@ -462,7 +485,7 @@ class Effects:
                 effect=effect.kind,
                 arguments=effect.digest,
                 closure=effect.message_id,
-                is_optional=not effect.is_own,
+                is_optional=not (effect.is_own or effect.is_awaited),
                 is_sequential=effect.is_own and steps.control.order.is_sequential,
                 elapsed_ms=effect.ended_ms - journal.job.started_ms,
             )
@@ -487,14 +510,16 @@ class Effects:
         """Return the name of a call that has followed the failure, and whether a retry repeats an earlier one.
 
         ``anchor`` is the index of the last finished step or wait, which has made the calls before it final.
-        ``is_own_error`` means that the handler has raised the error itself, perhaps while it handled another.
+        ``is_own_error`` means that no step has raised the error, so the handler may have done so in place of another.
         """
-        causes = [*raised_from(error), *([error.__context__] if is_own_error and error.__context__ else ())]
         calls = [
             effect
             for effect in (*self._stored, *self.held)
             if effect.kind == "call" and (effect.entry is None or effect.entry.index > anchor)
         ]
+        causes = list(raised_from(error))
+        if is_own_error and error.__context__ and all(effect.error is not error for effect in calls):
+            causes.append(error.__context__)
         later = [effect for effect in calls if any(effect.handled is cause for cause in causes)]
         applied = (effect.name for effect in later if getattr(effect.error, "executed", None) is not False)
         return next(applied, ""), len(later) < len(calls)

@@ -6,6 +6,7 @@ the callee has forgotten the call. Any other callee handles every call, as the m
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from collections.abc import Coroutine
 from typing import Any
@@ -20,6 +21,7 @@ from zmqagents.runtime.durable.core.differences import DifferenceKind
 from zmqagents.runtime.durable.core.entries import CallRound, Entry, label_of
 from zmqagents.runtime.durable.replay.scopes import CallInStep, Scope
 from zmqagents.runtime.durable.replay.steps import StepRunner
+from zmqagents.runtime.durable.replay.unreached import PATIENCE_S, TICK_S
 from zmqagents.state.store import OUTCOMES_KEPT_S
 
 
@@ -43,8 +45,9 @@ async def call_in_step(steps: StepRunner, scope: Scope, step: Entry, call: Call,
     scope.calls.append(step_call)
     earlier = step_call.round
     step_call.round = replace(earlier, sent_ms=earlier.sent_ms or steps.journal.now_ms())
-    # The first call with each subject suffices to notice a changed message.
-    if earlier.subject not in scope.called_with and steps.control.is_recording:
+    # The first call with each subject suffices to notice a changed message, unless they may come in another order.
+    is_concurrent = asyncio.current_task() is not scope.owner
+    if (is_concurrent or earlier.subject not in scope.called_with) and steps.control.is_recording:
         scope.called_with.add(earlier.subject)
         # Don't await the write: delaying the call would let events that the step publishes later arrive before it.
         _store_calls(steps, step, {step_call.name: step_call.round})
@@ -69,19 +72,21 @@ def _may_persist(steps: StepRunner, callee: AgentKey) -> bool:
 async def _check_repeat(steps: StepRunner, scope: Scope, step: Entry, call: CallInStep, callee: AgentKey) -> None:
     """Stop the job if an earlier run of the step has sent this call in a way that the callee won't recognize."""
     rounds = step.calls or {}
+    if call.name not in rounds and asyncio.current_task() is not scope.owner:
+        # A slower task may be about to repeat that call, while this one was never sent.
+        for _ in range(round(PATIENCE_S / TICK_S)):
+            if not _replaced_by(scope, rounds, call):
+                break
+            await asyncio.sleep(TICK_S)
     if call.name not in rounds and (replaced := _replaced_by(scope, rounds, call)):
         text = f"{label_of(step)} would send {callee} another message"
-        if await steps.settle_difference(text, DifferenceKind.CALL) == "keep":
-            call.name, call.round = replaced, rounds[replaced]
-        else:
-            rounds[replaced] = replace(rounds[replaced], sent_ms=0)
+        await steps.settle_difference(text, DifferenceKind.CALL)
+        rounds[replaced] = replace(rounds[replaced], sent_ms=0)
     elif step.has_stale_calls and call.round.sent_ms:
         if await steps.settle_difference(label_of(step), DifferenceKind.RESPONSES) == "run":
             call.round = CallRound(call.round.number + 1, subject=call.round.subject)
     elif call.round.sent_ms and steps.journal.now_ms() - call.round.sent_ms > OUTCOMES_KEPT_S * 1_000:
-        await steps.settle_difference(
-            f"{label_of(step)} was cut off in a call to {callee}", DifferenceKind.CALL_EXPIRED
-        )
+        await steps.settle_difference(f"{label_of(step)} was cut off in a call to {callee}", DifferenceKind.EXPIRED)
         call.round = replace(call.round, sent_ms=0)
 
 
@@ -90,7 +95,7 @@ def _replaced_by(scope: Scope, rounds: dict[str, CallRound], call: CallInStep) -
     repeated = {earlier.name for earlier in scope.calls}
     for name, sent in rounds.items():
         # Up to release 0.13.0, a call had no subject. Then only the step's first call can be told.
-        is_alike = sent.subject == call.round.subject or not (sent.subject or repeated)
+        is_alike = sent.subject == call.round.subject or not (sent.subject or repeated or scope.replay_scope())
         if sent.sent_ms and is_alike and name not in repeated:
             return name
     return ""

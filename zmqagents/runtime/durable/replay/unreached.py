@@ -19,7 +19,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from itertools import accumulate
 
-from zmqagents.runtime.durable.core.entries import Entry, EntryKind, Path
+from zmqagents.runtime.durable.core.entries import UNDONE, Entry, EntryKind, Path
 from zmqagents.runtime.durable.replay.journal import Journal
 from zmqagents.runtime.durable.replay.order import MAX_PAUSE_S, Order
 from zmqagents.runtime.schema import split_key
@@ -38,6 +38,7 @@ class _Reruns:
             if entry.is_rerun and not entry.effect
         )
         self.starts = [start for start, _ in spans]
+        self.failures = set(self.starts)
         self._ends = list(accumulate((end for _, end in spans), max))
 
     def precede(self, entry: Entry) -> bool:
@@ -91,6 +92,10 @@ class Unreached:
             self._journal.amend(entry)
         if self._verdict is not None and not self._missing:
             self._verdict.set()
+
+    def is_catching_up(self, entry: Entry) -> bool:
+        """Return whether the entry has directly followed a failure, and the item that failed may have more to do."""
+        return self._reruns.precede(entry) and entry.seen[-1] in self._reruns.failures
 
     def lacks(self, entry: Entry) -> bool:
         """Return whether the replay must still reach this entry."""
@@ -203,7 +208,7 @@ def _has_acted(entry: Entry) -> bool:
         return (entry.outcome == "done" and entry.is_ordered) or has_failed or has_called
     if entry.kind == "note":
         is_sent = entry.is_operation and not entry.is_set_aside and entry.outcome != "failed"
-        return is_sent or (bool(entry.effect) and entry.outcome != "abandoned")
+        return is_sent or entry.path == UNDONE or (bool(entry.effect) and entry.outcome != "abandoned")
     if entry.kind == "sleep":
         return not entry.outcome
     return entry.kind != "cancel" and entry.outcome != "abandoned"

@@ -6,11 +6,10 @@ import asyncio
 from collections import Counter
 from contextlib import suppress
 
-import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 
 from tests.support.clusters import DEADLINE_S, eventually
-from zmqagents import JobBlockedError, concurrency, wait_for_signal
+from zmqagents import concurrency, wait_for_signal
 
 ACTOR, SOLOIST = AgentId("actor", "1"), AgentId("soloist", "1")
 
@@ -94,10 +93,15 @@ async def warnings_of(job):
 
 
 async def why_blocked(job):
-    """The error of a job that has stopped."""
-    with pytest.raises(JobBlockedError) as caught:
-        await job.result()
-    return str(caught.value)
+    """Wait for the job to stop, and return the reason."""
+
+    async def poll():
+        while not ((status := await job.status()).last_error or "").startswith("blocked"):
+            assert status.finished is None, f"it is not blocked, but {status.state}"
+            await asyncio.sleep(0.05)
+        return status.difference
+
+    return await asyncio.wait_for(poll(), DEADLINE_S)
 
 
 async def signalled(runtime, function, agent=ACTOR, **options):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from itertools import product
 
 import pytest
@@ -121,8 +122,7 @@ async def test_equal_messages_of_items_are_different_children(host):
 async def test_children_around_the_failure_and_between_loops_are_each_submitted_once(host, failing, fails_in):
     async def departments(agent):
         async def note(text):
-            job_id = text if text.startswith("start") else None  # else it could be a changed "slip"
-            return await (await agent.runtime.submit(text, SOLOIST, job_id=job_id, in_s=600)).message()
+            return await (await agent.runtime.submit(text, SOLOIST, in_s=600)).message()
 
         errors, notes = [], []
         for department in ["ab", "cd"]:
@@ -154,9 +154,27 @@ async def test_children_around_the_failure_and_between_loops_are_each_submitted_
     assert len([one async for one in host.jobs(SOLOIST)]) == len(expected)
 
 
-async def test_items_that_are_alike_each_get_a_step(host):
-    job = await host.submit(batch_of((1, 0), lambda *_: step("number", paid, "number")), ACTOR, retry=AGAIN)
-    assert (await job.result(), await warnings_of(job)) == (repr(["number 2", "number 1"]), ())
+@pytest.mark.parametrize(("failings", "numbers"), [((1, 0), (1, 2)), ((1, 0, 0), (3, 1, 2))])
+async def test_items_that_are_alike_each_get_a_step(host, failings, numbers):
+    job = await host.submit(batch_of(failings, lambda *_: step("number", paid, "number")), ACTOR, retry=AGAIN)
+    assert await job.result() == repr([f"number {number}" for number in numbers])
+
+
+@pytest.mark.parametrize("name", ["charge", "charge-{}"])
+@pytest.mark.parametrize("later", ["ac", "cab", "acb"])
+async def test_retried_batch_over_other_items_repeats_none(host, name, later):
+    async def batch(_):
+        errors = []
+        for item in "abc" if calls["batch"] == 1 else later:
+            try:
+                await step(name.format(item), flaky, item, int(item == "a"))
+            except ConnectionError as error:
+                errors.append(error)
+        if errors:
+            raise ExceptionGroup("items have failed", errors)
+
+    await (await host.submit(script(batch), ACTOR, retry=AGAIN)).result()
+    assert [calls[item] for item in "abc"] == [2, 1, 1]
 
 
 @pytest.mark.parametrize("charge", [charge_by_count, charge_with_timeout])
@@ -229,7 +247,7 @@ async def test_step_after_a_failure_that_an_operator_reruns_is_not_taken_for_a_l
             await step("alert", paid, "alert")
             raise
         finally:
-            await step("close", paid, "close")
+            await step("close", partial(paid, "close").__call__)
 
     job = await host.submit(script(closing), ACTOR)
     await reach(job, "failed")

@@ -250,6 +250,14 @@ async def test_call_that_only_one_attempt_makes_blocks_the_job(host, attempt):
     assert calls["take"] == int(attempt == 1)
 
 
+async def test_call_that_a_gathered_task_no_longer_makes_blocks_the_job(host):
+    async def branch(agent):
+        await (call(agent, "pay") if calls["<lambda>"] == 1 else step("reject", paid, "reject"))
+
+    await why_blocked(await signalled(host, lambda agent: asyncio.gather(branch(agent), wait_for_signal("go"))))
+    assert (calls["pay"], calls["reject"]) == (1, 0)
+
+
 async def test_patched_knows_that_a_job_has_passed_a_call(host):
     async def changing(agent):
         if calls["changing"] > 1 and await patched("check"):

@@ -283,10 +283,14 @@ class Gateway:
         return await customer.bill()
 
 
+async def bill_in_a_closure(customer, _):
+    await step("bill", lambda: customer.bill())  # noqa: PLW0108
+
+
 BILLS = {
     "argument": lambda customer, _: step("bill", Customer.bill, customer),
     "method": lambda customer, _: step("bill", customer.bill),
-    "closure": lambda customer, _: step("bill", lambda: customer.bill()),  # noqa: PLW0108
+    "closure": bill_in_a_closure,
     "shared client": lambda customer, gateway: step("bill", gateway.bill, customer),
 }
 
@@ -499,7 +503,14 @@ async def saga_in_a_group(_):
         raise
 
 
-@pytest.mark.parametrize("handler", [saga, saga_in_a_group])
+async def saga_after_gather(_):
+    [outcome] = await asyncio.gather(step("ship", flaky, "ship"), return_exceptions=True)
+    if isinstance(outcome, Exception):
+        await step("refund", paid, "refund")
+        raise outcome
+
+
+@pytest.mark.parametrize("handler", [saga, saga_in_a_group, saga_after_gather])
 async def test_retry_that_would_ship_a_refunded_order_is_blocked(host, handler):
     job = await host.submit(script(handler), ACTOR, retry=AGAIN)
     assert "step 'refund' may have compensated for the failure of step 'ship'" in await why_blocked(job)

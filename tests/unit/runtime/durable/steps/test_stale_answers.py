@@ -22,6 +22,7 @@ from tests.unit.runtime.durable.steps.scripts import (
     why_blocked,
 )
 from zmqagents import Retry, step
+from zmqagents.runtime.durable.replay import step_calls
 
 AGAIN = Retry(attempts=3, backoff_s=0)
 
@@ -69,7 +70,7 @@ def cut_off_by_handler(host, function):
 
 
 @pytest.mark.parametrize("cut_off", [cut_off_by_attempt, cut_off_by_handler])
-@pytest.mark.parametrize(("changed", "applied"), [("keep", 2), ("run", 4)])
+@pytest.mark.parametrize(("changed", "applied"), [("keep", 3), ("run", 4)])
 async def test_step_that_has_released_its_lock_is_blocked_before_it_goes_on(host, cut_off, changed, applied):
     job = await cut_off(host, locking)
     assert "step 'work' made a call while it was cut off" in await why_blocked(job)
@@ -113,6 +114,38 @@ async def test_steps_own_timeout_asks_again(host, function):
 
 async def test_different_calls_are_applied_once(host):
     assert (await (await cut_off_by_attempt(host, two_calls)).result(), calls["applied"]) == ("None", 2)
+
+
+async def test_step_that_would_send_another_message_is_blocked_until_an_operator_runs_it(host):
+    async def stamped(agent):
+        await ask(agent, f"debit at {calls['<lambda>']}")
+        await hang_once()
+
+    job = await cut_off_by_attempt(host, stamped)
+    assert "step 'work' would send soloist/1 another message" in await why_blocked(job)
+    await job.resume(changed="keep")
+    assert ("There is no outcome to keep" in await why_blocked(job), calls["applied"]) == (True, 1)
+    await job.resume(changed="run")
+    await job.result()
+    assert calls["applied"] == 2
+
+
+async def test_concurrent_calls_of_a_step_may_come_in_another_order(host):
+    async def later(agent, text, delay_s):
+        await asyncio.sleep(delay_s)
+        await ask(agent, text)
+
+    async def both(agent):
+        delays = (0, 5) if calls["<lambda>"] == 1 else (0.2, 0)
+        await asyncio.gather(later(agent, "debit", delays[0]), later(agent, "credit", delays[1]))
+
+    assert (await (await cut_off_by_attempt(host, both)).result(), calls["applied"]) == ("None", 2)
+
+
+async def test_call_that_the_callee_may_have_forgotten_blocks_its_step(host, monkeypatch):
+    monkeypatch.setattr(step_calls, "OUTCOMES_KEPT_S", 0.5)
+    assert "the callee may have forgotten it" in await why_blocked(await cut_off_by_attempt(host, two_calls))
+    assert calls["applied"] == 2
 
 
 async def test_step_that_never_runs_again_blocks_nothing(host):

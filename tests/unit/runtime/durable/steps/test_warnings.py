@@ -122,6 +122,7 @@ async def beside_a_sleep(timeout_s):
 
 async def test_suspension_beside_a_sleep_gets_a_warning_that_is_logged_once_for_each_handler(host, caplog):
     for _ in range(2):
+        await asyncio.sleep(1)  # for a new scan of the timers
         job = await host.submit(script(lambda _: beside_a_sleep(3_600)), ACTOR)
         [warning] = (await reach(job, "waiting")).warnings
         assert "suspended at wait 'go' beside an asyncio timer" in warning
