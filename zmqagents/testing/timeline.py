@@ -116,7 +116,7 @@ def advice_for(differences: Sequence[Difference]) -> str:
                 "A step, a tool, or the handler of a reminder or event is cut off and starts over. It may mistake its"
                 " own partial work for finished work, or apply it twice."
             ),
-            "Data was only in memory. Return it from save_state, and in a step change it with commit=True.",
+            "Data was only in memory. Return it from save_state, or from the step that computes it.",
         ]
         causes += [HELD_LOCKS] if path.startswith("failures") else []
     lines = ["Common causes:", *(f"- {cause}" for cause in causes)]

@@ -22,18 +22,17 @@ MISTAKES = {
     zoo.wrong_no_key: TWICE,
     zoo.wrong_time_in_a_keyed_request: "two different requests with the key 'j0'",
     zoo.wrong_one_key_for_two_requests: "This run had no crash",
-    zoo.wrong_state_in_a_plain_step: "states['app/ann']['items'] differs\n  undisturbed: ['j0']\n  this run:    []",
+    zoo.wrong_state_outside_steps: "is blocked: the replay would change 'items'",
     zoo.wrong_check_covers_two_effects_without_an_await: "effect 'mail' happened 0 times",
     zoo.wrong_compensation_outside_steps: "only='stop@after-effect-1'",  # so the earlier kills ran no except block
     zoo.wrong_key_drawn_in_its_step: TWICE,
     zoo.wrong_id_drawn_outside_steps: TWICE,
     zoo.wrong_effect_outside_steps: "effect 'mail' happened twice",
-    zoo.wrong_state_outside_steps: "['j0', 'number', 'j0']",
     zoo.wrong_attribute_set_in_a_step: "effects['charge'][0][0] differs",
     zoo.wrong_branch_on_an_unrecorded_read: "effect 'ship' happened 0 times",
     zoo.wrong_check_covers_two_effects: "effect 'mail' happened 0 times",
-    zoo.wrong_call_outside_steps: "['call', 'call']",
-    zoo.wrong_call_with_a_random_message: "['call', 'call']",
+    zoo.wrong_call_outside_steps: "states['ledger/ann']['items'] differs\n  undisturbed: ['call']\n",
+    zoo.wrong_call_with_a_random_message: "is blocked: step 'debit' would send ledger/ann another message",
 }
 FIRST_EFFECT = "kill@after-effect-1"
 single_run = pytest.mark.filterwarnings("ignore:only one run")
@@ -50,6 +49,7 @@ async def test_mistake_is_found(program):
     [
         zoo.right_gather,
         *soak(
+            zoo.right_state_in_a_plain_step,
             zoo.right_event,
             zoo.right_signal_and_sleep,
             zoo.right_check_then_act,
@@ -183,8 +183,8 @@ async def test_mock_that_is_not_reset_is_not_blamed_on_the_crash(monkeypatch):
 
 @single_run
 async def test_warning_of_a_job_is_passed_on():
-    with pytest.warns(ReplayWarning, match="step 'book' has changed 'items'"):
-        await crash_test(setup, scenario_of(zoo.wrong_state_in_a_plain_step), ignore=["states"], only=FIRST_EFFECT)
+    with pytest.warns(ReplayWarning, match="beside an asyncio.sleep"):
+        await crash_test(setup, scenario_of(zoo.right_heartbeat_beside_a_sleep), only=FIRST_EFFECT)
 
 
 async def test_scenario_without_a_point_fails():

@@ -20,7 +20,7 @@ pytestmark = [
 STEPS = ["before-step-1", "after-step-1", "before-step-2", "after-step-2"]
 POINTS = {  # the first of each is no soak
     zoo.wrong_compensation_outside_steps: ["after-effect-2", "after-effect-1", *STEPS],
-    zoo.wrong_state_in_a_plain_step: [*reversed(STEPS), "after-effect-1"],
+    zoo.right_state_in_a_plain_step: [*reversed(STEPS), "after-effect-1"],
     zoo.wrong_attribute_set_in_a_step: ["after-step-1", "before-step-1", "after-step-2"],
     zoo.wrong_effect_outside_steps: [*STEPS[:2], "after-effect-1", "after-effect-2"],
 }

@@ -108,11 +108,6 @@ async def wrong_effect_outside_steps(self, job):
     await step("charge", service, "charge", key=job)
 
 
-async def wrong_state_in_a_plain_step(self, job):
-    await step("book", self.add, job)
-    await step("charge", service, "charge", key=job)
-
-
 async def wrong_state_outside_steps(self, job):
     self.add(job)
     await committing("number", self.add, "number")
@@ -177,6 +172,20 @@ async def wrong_one_key_for_two_requests(self, job):
 
 async def right_key(self, job):
     await step("charge", service, "charge", 90, key=job)
+
+
+async def right_state_in_a_plain_step(self, job):
+    await step("book", self.add, job)
+    await step("charge", service, "charge", key=job)
+
+
+async def right_heartbeat_beside_a_sleep(self, job):
+    """It gets a warning, since the heartbeat ends with the suspension."""
+    async with asyncio.TaskGroup() as group:
+        heartbeat = group.create_task(asyncio.sleep(3_600))
+        await durable_sleep("trial", 86_400)
+        heartbeat.cancel()
+    await step("charge", service, "charge", key=job)
 
 
 async def right_gather(self, job):
