@@ -17,7 +17,7 @@ from tests.support.clusters import within
 from tests.support.processes import FORKED
 from tests.support.sampling import kill_points
 from tests.support.timeouts import DEADLINE_S
-from zmqagents import Retry, concurrency, durable_sleep, patched, step, wait_for_signal
+from zmqagents import JobBlockedError, Retry, concurrency, durable_sleep, patched, step, wait_for_signal
 from zmqagents.conversations import Conversation, host
 from zmqagents.testing import crash_test, effect
 
@@ -25,6 +25,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow]
 pytest_plugins = ["zmqagents.testing"]
 
 ROOT = Path(__file__).parents[3]
+APP = AgentId("app", "ann")
 SCHEDULED_AGENT = ROOT / "examples/recipes/scheduled-agent.md"
 
 
@@ -151,34 +152,71 @@ async def test_each_host_and_nobody_else_reports_the_depth_that_the_autoscaler_q
     assert series not in await read(client)
 
 
+async def deploy(agent_cluster, body, **names):
+    """Start a worker whose agent type "app" has a fragment as the body of its handler."""
+    names |= {one.__name__: one for one in (asyncio, durable_sleep, patched, step, wait_for_signal)}
+    exec(f"async def run():\n{textwrap.indent(body, '    ')}", names)
+
+    class App(RoutedAgent):
+        @rpc
+        async def on_order(self, message: str, ctx: MessageContext) -> str | None:
+            return await names["run"]()
+
+    runtime = agent_cluster.runtime(state=agent_cluster.store)
+    await App.register(runtime, "app", lambda: App("Runs a fragment"))
+    await runtime.start()
+    return runtime
+
+
 @pytest.mark.parametrize(("patch_name", "first_with_vat"), [('f"vat-{n}"', 2), ('"vat"', 12)])
 async def test_running_loop_takes_new_code_only_with_a_patch_per_iteration(agent_cluster, patch_name, first_with_vat):
+    def bill(n, vat=False):
+        bills.append((n, vat))
+
     bills = []
     new = block("deploying.md", "py", "vat-").replace('patched(f"vat-{n}"', f"patched({patch_name}")
-    old = re.sub(r"await patched\(.*\)", "False", new)
-
-    async def deploy(loop):
-        names = {"patched": patched, "step": step, "durable_sleep": durable_sleep}
-        names["bill"] = lambda n, vat=False: bills.append((n, vat))
-        exec(f"async def run():\n{textwrap.indent(loop, '    ')}", names)
-
-        class Billing(RoutedAgent):
-            @rpc
-            async def on_plan(self, message: str, ctx: MessageContext) -> None:
-                await names["run"]()
-
-        runtime = agent_cluster.runtime(state=agent_cluster.store)
-        await Billing.register(runtime, "billing", lambda: Billing("Bills"))
-        await runtime.start()
-        return runtime
-
-    first = await deploy(old)
-    await first.submit("monthly", AgentId("billing", "ann"))
+    first = await deploy(agent_cluster, re.sub(r"await patched\(.*\)", "False", new), bill=bill)
+    await first.submit("monthly", APP)
     await agent_cluster.advance(45 * 86_400)
     await first.stop()
-    await deploy(new)
+    await deploy(agent_cluster, new, bill=bill)
     await agent_cluster.advance(365 * 86_400)
     assert bills == [(n, n >= first_with_vat) for n in range(12)]
+
+
+@pytest.mark.filterwarnings("ignore::zmqagents.testing.ReplayWarning")
+async def test_job_that_a_deploy_has_blocked_continues_with_the_two_options(agent_cluster):
+    checked = []
+    names = {"write": str.upper, "check_fraud": checked.append, "order": 7}
+    ending = 'await step("send", str, draft)\nawait wait_for_signal("go")\nreturn draft'
+    new = block("deploying.md", "py", "added=True") + ending
+    first = await deploy(agent_cluster, f'draft = await step("draft", write, "old")\n{ending}', **names)
+    await first.submit("a teapot", APP, job_id="1")
+    await agent_cluster.advance(1)
+    await first.stop()
+
+    careless = await deploy(agent_cluster, re.sub(r"\.options\(.*?\)", "", new), PROMPT="new", **names)
+    await careless.job(APP, "1").signal("go")
+    await agent_cluster.advance(61)
+    with pytest.raises(JobBlockedError, match="step 'draft' has other arguments than when it ran"):
+        await within(careless.job(APP, "1").result())
+    await careless.stop()
+
+    last = await deploy(agent_cluster, new, PROMPT="new", **names)
+    await agent_cluster.advance(1)
+    assert (await within(last.job(APP, "1").result()), checked) == ("OLD", [7])
+
+
+async def test_seat_is_released_when_its_job_is_cancelled_but_not_when_it_is_suspended(agent_cluster):
+    seats = set()
+    body = block("steps.md", "py", "CancelledError")
+    runtime = await deploy(agent_cluster, body, reserve=seats.add, release=seats.remove, seat="7A")
+    job = await runtime.submit("7A", APP)
+    await agent_cluster.advance(1)
+    assert seats == {"7A"}
+    await job.cancel()
+    await agent_cluster.advance(1)
+    assert not seats
 
 
 async def test_thread_of_a_step_that_timed_out_runs_beside_its_retry():
