@@ -1,7 +1,7 @@
 """Hashes the plain data in a value, however large.
 
-Any other value, such as a client, is *opaque*: it is not hashed, and can only be compared by identity within one
-attempt. Journals hold these hashes, so they must not change.
+Any other value, such as a client, is *opaque*: it is not hashed here; see ``attributes.py``. Journals hold these
+hashes, so they must not change.
 """
 
 from __future__ import annotations
@@ -102,15 +102,6 @@ def standard_scalar(value: Any) -> Any:
     if isinstance(value, (int, float)):
         return float(value) if isinstance(value, float) else int(value)
     return python_scalar(value)
-
-
-def identity_of(function: Any) -> list[Any]:
-    """Return objects to compare in place of ``function``, since each use creates a new bound method or closure."""
-    if isinstance(function, FunctionType):
-        return [function.__code__, *(function.__defaults__ or ()), *(value for _, value in closure_of(function))]
-    if inspect.isroutine(function) and hasattr(function, "__self__"):
-        return [function.__name__, function.__self__]
-    return [function]
 
 
 class Digester:
@@ -221,18 +212,16 @@ class Digester:
             return self._captured_by(value)
         if inspect.ismethod(value) and self.covers_closures:
             self.has_foreign_closure = True
-            self.opaque.append(value.__name__)
             return [value.__self__]
         if isinstance(value, ArgumentLabels) and self.covers_closures:
             self.has_foreign_closure = True
-            self.opaque.append(ArgumentLabels)
             return [value.texts]
         if hasattr(type(value), "SerializeToString"):  # Protobuf
             return value.SerializeToString(deterministic=True)
         if hasattr(type(value), "tolist"):
             self.has_library_scalar |= not is_ndarray(type(value))
             return self._members_of_array(value)
-        self.opaque += identity_of(value)
+        self.opaque.append(value)
         self.objects += [value.__self__ if type(value) is MethodType else value]
         return None
 
@@ -250,10 +239,8 @@ class Digester:
             return []
         # Only the job's own variables count as arguments. Others, such as a cache, may differ in every attempt.
         if (own := job_variables(function, self.owner)) is not None:
-            captured = list(function.__defaults__ or ())
-            for name, value in closure_of(function):
-                (captured if name in own else self.opaque).append(self.unless_context(value))
-            return captured
+            captured = [self.unless_context(value) for name, value in closure_of(function) if name in own]
+            return [*(function.__defaults__ or ()), *captured]
         if not self.covers_closures:
             return []
         self.has_foreign_closure = True

@@ -36,7 +36,7 @@ from zmqagents.runtime.durable.core.handler_life import CANCEL_DELIVERED, CANCEL
 from zmqagents.runtime.durable.core.message import Payload, encode
 from zmqagents.runtime.durable.introspection import is_awaited
 from zmqagents.runtime.durable.replay.digester import PLAIN
-from zmqagents.runtime.durable.replay.digests import digest_of_message, digest_of_value
+from zmqagents.runtime.durable.replay.digests import KnownDigests, digest_of_message, digest_of_value
 from zmqagents.runtime.durable.replay.identities import CLAIM_S
 from zmqagents.runtime.durable.replay.outcomes import raised_from
 from zmqagents.runtime.durable.replay.snapshots import snapshot
@@ -125,6 +125,8 @@ class Effects:
         self._now_ms = now_ms
         self.held: list[_Effect] = []
         self._held_bytes = 0
+        self._digests = KnownDigests()
+        """Stands in for the journal's until the job has a step."""
         self._stored: list[_Effect] = []
         """The calls that this attempt has stored, while a failure could still reset them."""
         self.in_flight = 0
@@ -177,7 +179,9 @@ class Effects:
     def _begin(self, kind: EffectKind, name: str, message: Any) -> _Effect:
         steps = self._attempt.steps
         try:
-            digest = digest_of_message(message, self._codec, () if steps is None else steps.journal.loaded_digests)
+            digest = digest_of_message(
+                message, self._codec, self._digests if steps is None else steps.journal.loaded_digests
+            )
         except Exception:  # noqa: BLE001 - a local message need not be serializable
             digest = digest_of_value((type(message).__name__, message))
         seen = -1 if steps is None else steps.control.order.seen
@@ -484,6 +488,7 @@ class Effects:
                 seen=(effect.seen,),
                 effect=effect.kind,
                 arguments=effect.digest,
+                sparse=self._digests.sparse_of_messages.get(effect.digest, b""),
                 closure=effect.message_id,
                 is_optional=not (effect.is_own or effect.is_awaited),
                 is_sequential=effect.is_own and steps.control.order.is_sequential,
