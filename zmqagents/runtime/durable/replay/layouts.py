@@ -91,7 +91,7 @@ def _layout_of(cls: Any) -> Layout | None:
     if issubclass(cls, msgspec.Struct):
         kind = Kind.BY_POSITION if cls.__struct_config__.array_like else Kind.BY_NAME
         return _with_fields(cls, kind, _defaults_of_struct(cls), msgspec.structs.astuple)
-    if dataclasses.is_dataclass(cls) and not issubclass(cls, Enum):
+    if hasattr(cls, "__dataclass_fields__") and not issubclass(cls, Enum):
         defaults = {field.name: _default_in_dataclass(field) for field in dataclasses.fields(cls)}
         # With a single name, ``attrgetter`` would return no tuple.
         return _with_fields(cls, Kind.BY_NAME, defaults, attrgetter(*defaults or ["__class__"], "__class__"))
@@ -153,13 +153,15 @@ def stand_in(instance: Any, members: dict[str, Any], extra: Any) -> Any:
         return [*members.values(), extra]
     if isinstance(instance, tuple):
         return tuple(members.values())
-    return _class_with(type(instance), tuple(members))(*members.values())
+    cls: Any = type(instance)
+    return _class_with(cls, tuple(members))(*members.values())
 
 
 @lru_cache(maxsize=_MAX_CACHED_CLASSES)
 def _class_with(cls: Any, fields: tuple[str, ...]) -> Any:
     """Return a struct class with some of the fields of a dataclass or a struct. A dictionary would be sorted."""
-    options: dict[str, Any] = {"frozen": True, "order": cls.__lt__ is not object.__lt__}  # for members of sets
+    has_order = any("__lt__" in vars(base) for base in cls.__mro__[:-1])
+    options: dict[str, Any] = {"frozen": True, "order": has_order}  # for members of sets
     if issubclass(cls, msgspec.Struct):
         config = cls.__struct_config__
         options |= {"order": config.order, "array_like": config.array_like}
