@@ -111,7 +111,7 @@ class SparseForm:
             return value in _EMPTY
         return value is default or self.digest(value) == self.digest(default)
 
-    def _form_of(self, value: Any) -> Any:
+    def _form_of(self, value: Any) -> Any:  # noqa: C901 - a further call would cost each instance
         layout = layouts[type(value)]
         if layout is None:
             return value
@@ -120,15 +120,22 @@ class SparseForm:
         if layout.kind is Kind.SET:
             return self._form_of_set(value)
         if layout.kind is Kind.DICT:
+            if not value:
+                return {}
             if set(map(type, value)) <= _TEXTS:
                 return {key: item if type(item) in PLAIN else self._form_of(item) for key, item in value.items()}
-            return self._unordered(value.items()) if value else {}
+            return self._unordered(value.items())
         members = [*layout.members(value)]
-        kept = {
-            name: member if type(member) in PLAIN else self._form_of(member)
-            for name, member, default in zip(layout.fields, members, layout.defaults, strict=False)
-            if default is Default.REQUIRED or not (member is default or self.is_default(member, default))
-        }
+        kept = {}
+        for name, member, default in zip(layout.fields, members, layout.defaults, strict=False):
+            cls = type(member)
+            # The common cases are decided without a call, since a list may have many instances.
+            if cls is type(default) and (cls in PLAIN or (cls in (list, dict) and not default)):
+                is_default = member is default or member == default  # the former for NaN
+            else:
+                is_default = default is not Default.REQUIRED and self.is_default(member, default)
+            if not is_default:
+                kept[name] = member if cls in PLAIN else self._form_of(member)
         if self._omitted:
             kept = {name: member for name, member in kept.items() if (type(value), name) not in self._omitted}
         extra = members[-1] if layout.kind is Kind.MODEL else None
