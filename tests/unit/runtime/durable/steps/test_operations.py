@@ -23,6 +23,7 @@ from tests.unit.runtime.durable.steps.scripts import (
     script,
     signalled,
     warnings_of,
+    why_blocked,
 )
 from tests.unit.runtime.durable.workers import gates
 from zmqagents import (
@@ -35,7 +36,7 @@ from zmqagents import (
 )
 from zmqagents.runtime.calls.client import RpcClient
 from zmqagents.runtime.durable.core.entries import EntryIndex
-from zmqagents.runtime.durable.replay import audit, operations
+from zmqagents.runtime.durable.replay import operations, step_calls
 from zmqagents.runtime.durable.retention import purge
 from zmqagents.runtime.schema import OWNED
 
@@ -74,27 +75,26 @@ async def test_concurrent_submissions_are_matched_by_their_messages(host):
     assert await after_a_wait(host, fan_out) == ([("a", "pay a"), ("b", "pay b")],) * 2
 
 
-async def test_other_message_gets_the_first_child_if_a_wait_has_followed(host):
+async def test_other_message_gets_the_first_child_once_an_operator_keeps_that(host):
     async def parent(agent):
         child = await agent.runtime.submit(f"{script(pay)} {calls['parent']}", SOLOIST)
         await wait_for_signal("go")
         return await child.message()
 
     job = await signalled(host, parent)
-    [warning] = await warnings_of(job)
-    assert (await job.result(), "was replayed with another message" in warning) == ("'pay 1'", True)
+    assert "the submit to soloist/1 has another message" in await why_blocked(job)
+    await job.resume(changed="keep")
+    assert await job.result() == "'pay 1'"
 
 
-async def test_other_message_is_a_new_child_if_nothing_has_followed(host):
+async def test_other_message_blocks_a_retry_although_nothing_has_followed(host):
     async def parent(agent):
         for item in "ab" if calls["parent"] == 1 else "cb":
             await agent.runtime.submit(f"{script(pay)} {item}", SOLOIST)
         await flaky("check")
-        await wait_for_signal("go")
 
-    [warning] = await warnings_of(await signalled(host, parent, retry=AGAIN))
-    assert sorted([await one.message() async for one in host.jobs(SOLOIST)]) == ["pay a", "pay b", "pay c"]
-    assert "the submit to soloist/1 had its effect in an earlier attempt" in warning
+    assert "has another message" in await why_blocked(await host.submit(script(parent), ACTOR, retry=AGAIN))
+    assert sorted([await one.message() async for one in host.jobs(SOLOIST)]) == ["pay a", "pay b"]
 
 
 async def read_parts(child):
@@ -169,13 +169,13 @@ async def test_signal_without_an_id_is_sent_once_and_its_failure_is_replayed(hos
     assert await counter.result() == repr(["first", "second"])
 
 
-async def test_operation_beyond_the_limit_works_with_a_warning(host, monkeypatch):
+async def test_operation_beyond_the_limit_is_refused(host, monkeypatch):
     async def parent(agent):
         return [await (await agent.runtime.submit(script(pay), SOLOIST)).result() for _ in range(2)]
 
     monkeypatch.setattr(operations, "MAX_STEPS", 1)
-    [warning] = await warnings_of(await host.submit(script(parent), ACTOR))
-    assert (calls["payment"], "was not recorded" in warning) == (2, True)
+    status = await reach(await host.submit(script(parent), ACTOR), "failed")
+    assert (calls["payment"], "was not sent: a job can make 1 submits" in status.last_error) == (1, True)
 
 
 @pytest.mark.parametrize(
@@ -228,9 +228,9 @@ async def test_call_is_applied_once_when_its_step_is_cut_off(start_host, kill):
 
 
 @pytest.mark.parametrize(
-    ("is_skipped", "text"), [(False, "build the message in an earlier step"), (True, "has finished without it")]
+    ("is_skipped", "text"), [(False, "Build the message in an earlier step"), (True, "has not reached step 'pay'")]
 )
-async def test_step_that_is_cut_off_and_does_not_repeat_its_call_gets_a_warning(start_host, kill, is_skipped, text):
+async def test_step_that_is_cut_off_and_does_not_repeat_its_call_is_blocked(start_host, kill, is_skipped, text):
     async def order(agent):
         async def paying():
             await agent.send_message(f"{script(pay)} {await paid('time')}", SOLOIST)
@@ -245,8 +245,8 @@ async def test_step_that_is_cut_off_and_does_not_repeat_its_call_gets_a_warning(
     await eventually(lambda: "crash" in gates)
     kill(first)
     gates["crash"].set()
-    [warning] = await warnings_of((await start_host(Actor)).job(ACTOR, job.id))
-    assert text in warning
+    assert text in await why_blocked((await start_host(Actor)).job(ACTOR, job.id))
+    assert calls["payment"] == 1
 
 
 @pytest.fixture
@@ -270,10 +270,12 @@ async def test_call_keeps_its_id_after_a_timeout(host, monkeypatch, is_late):
         return await step.options(retry=Retry(backoff_s=0.01))("pay", agent.send_message, script(pay), SOLOIST)
 
     if is_late:
-        monkeypatch.setattr(audit, "OUTCOMES_KEPT_S", 0)
+        monkeypatch.setattr(step_calls, "OUTCOMES_KEPT_S", 0)
     job = await host.submit(script(order), ACTOR)
+    if is_late:
+        assert "would apply it twice" in await why_blocked(job)
+        await job.resume(changed="run")
     assert await job.result() == repr("'payment 1'")
-    assert ["may have been applied twice" in one for one in await warnings_of(job)] == [True] * is_late
 
 
 @pytest.mark.parametrize("is_remote", [False, True])
@@ -304,15 +306,14 @@ async def test_equal_calls_of_one_step_and_of_other_jobs_are_all_applied(host):
 
 
 @pytest.mark.usefixtures("losing_responses")
-async def test_step_that_repeats_a_lost_call_with_another_message_gets_a_warning(host):
+async def test_step_that_repeats_a_lost_call_with_another_message_is_blocked(host):
     async def order(agent):
         async def paying():
             return await agent.send_message(f"{script(pay)} {await paid('time')}", SOLOIST)
 
         return await step.options(retry=Retry(backoff_s=0.01))("pay", paying)
 
-    [warning] = await warnings_of(await host.submit(script(order), ACTOR))
-    assert "build the message in an earlier step" in warning
+    assert "Build the message in an earlier step" in await why_blocked(await host.submit(script(order), ACTOR))
 
 
 async def test_task_that_a_failed_attempt_leaves_behind_submits_once(host):

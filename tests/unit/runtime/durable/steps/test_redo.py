@@ -278,7 +278,7 @@ async def test_loop_item_that_caught_up_does_not_get_a_later_items_result(host):
             except ConnectionError as error:
                 errors.append(error)
         if errors:
-            raise errors[0]
+            raise ExceptionGroup("orders have failed", errors)
         return shipped
 
     job = await ended(host, orders, retry=Retry(on=ConnectionError, backoff_s=0))

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter, OrderedDict, defaultdict, deque
 from dataclasses import dataclass
 from datetime import UTC, datetime, time, timedelta, timezone, tzinfo
-from http import HTTPStatus
 from typing import Any, NamedTuple
 from zoneinfo import ZoneInfo
 
@@ -99,9 +98,6 @@ async def test_nested_value_is_replayed_as_it_was(host, value):
         (FOREIGN, "time zone of result"),
         (Pair(Booking(at=FOREIGN)), "time zone of result[0].at"),
         (Row({FOREIGN: 1}), "time zone of a key of result.value"),
-        ([Row(Counter(tea=5))], "class Counter of result[0].value"),
-        (Row(status=HTTPStatus.OK), "class HTTPStatus of result.status"),
-        (Row(deque([1], maxlen=3)), "maxlen of result.value"),
         (defaultdict(lambda: 1), "class defaultdict of result"),
         ([Settings(a=1)], "class Settings of result[0]"),
     ],

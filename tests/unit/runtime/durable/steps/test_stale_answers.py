@@ -70,14 +70,14 @@ def cut_off_by_handler(host, function):
 
 
 @pytest.mark.parametrize("cut_off", [cut_off_by_attempt, cut_off_by_handler])
-@pytest.mark.parametrize(("changed", "applied"), [("keep", 3), ("run", 4)])
+@pytest.mark.parametrize(("changed", "applied"), [("keep", 1), ("run", 2)])
 async def test_step_that_has_released_its_lock_is_blocked_before_it_goes_on(host, cut_off, changed, applied):
     job = await cut_off(host, locking)
     assert "step 'work' made a call while it was cut off" in await why_blocked(job)
     assert calls["work"] == 1
     await job.resume(changed=changed)
     await job.result()
-    assert calls["applied"] == applied
+    assert calls["counted take"] == applied
 
 
 async def test_poll_keeps_its_ids_after_a_crash(start_host, kill):

@@ -34,14 +34,14 @@ def _scan_often(monkeypatch):
 
 
 @script
-async def order(agent):
+async def priced_order(agent):
     await step("quote", str, prices.get(agent.runtime, prices.get(None, 10)))
     await wait_for_signal("go")
     return await step("pay", paid, "pay", "paid")
 
 
 @script
-async def other(agent):
+async def other_work(agent):
     return "done"
 
 
@@ -54,7 +54,7 @@ async def stopped_on(hosts, agents):
     """A job for each agent, which has begun with the price 10, and has stopped since all these hosts have 11."""
     await eventually(lambda: all(joined_peers(host) == len(hosts) - 1 for host in hosts))
     await scans(10)  # the follow-up scans of the hosts' start
-    jobs = [await hosts[0].submit(order, agent) for agent in agents]
+    jobs = [await hosts[0].submit(priced_order, agent) for agent in agents]
     for job in jobs:
         await reach(job, "waiting")
     prices.update(dict.fromkeys(hosts, 11))
@@ -108,7 +108,7 @@ async def test_one_matching_host_among_others_continues_the_jobs_of_stateless_ag
 async def test_resume_replays_it_on_a_host_that_has_refused_it(start_host):
     hosts = [await start_host(Shop) for _ in range(2)]
     [job] = await stopped_on(hosts, [SHOP])
-    await eventually(lambda: calls[order] == 3)
+    await eventually(lambda: calls[priced_order] == 3)
     await within(until_stopped(job))
     prices.clear()
 
@@ -123,7 +123,7 @@ async def test_it_is_left_alone_while_its_types_hosts_stay_the_same(start_host, 
     before = stored(data, job)
 
     newcomer = await start_host(Soloist)
-    await (await newcomer.submit(other, agent)).result()
+    await (await newcomer.submit(other_work, agent)).result()
     await newcomer.stop()
     await scans(10)
     assert stored(data, job) == before
@@ -139,6 +139,6 @@ async def test_many_of_them_delay_no_job_after_a_restart(start_host, monkeypatch
     monkeypatch.setattr(stopped, "PAUSE_S", 3_600)
 
     host = await start_host(Soloist)
-    await eventually(lambda: calls[order] == 2)
-    assert await within((await host.submit(other, SOLOIST)).result()) == "'done'"
-    assert calls[order] == 2
+    await eventually(lambda: calls[priced_order] == 2)
+    assert await within((await host.submit(other_work, SOLOIST)).result()) == "'done'"
+    assert calls[priced_order] == 2
