@@ -1,6 +1,7 @@
 """The verdicts of the check of stored jobs, compared with what a worker with the new code then does."""
 
 import asyncio
+from collections import defaultdict
 from contextlib import suppress
 from dataclasses import make_dataclass
 from itertools import count
@@ -231,6 +232,10 @@ async def fail_outside_steps(agent):
     fail()
 
 
+def tally(agent):
+    return step("tally", lambda: defaultdict(lambda: 1))
+
+
 async def sell(agent):
     agent.sold += 1
 
@@ -282,11 +287,13 @@ DEPLOYS = {
     "concurrent": (together("a", do("b", "c"), call("x")), None, ""),
     "concurrent, reordered": (together("send a", "send b"), together("send b", "send a"), ""),
     "concurrent, changed arguments": (together("a 1", "b"), together("a 2", "b"), "error:arguments"),
+    "concurrent, renamed": (together("a", do("b", "c")), together("x", do("b", "c")), "error:path"),
     "retried": (do("a", ship), do("a", "ship"), ""),
     "retried, failed step renamed": (do("a", ship), do("a", "send"), ""),
     "retried, finished step renamed": (do("a", ship), do("b", ship), "error:path"),
     "retried after the last step": (do("a", fail_outside_steps), None, ""),
     "retried after the last step and a call": (do("a", call("x"), fail_outside_steps), None, ""),
+    "retried, last result not stored whole": (do(tally, fail_outside_steps), None, "error:result"),
     "retried, changed submit": (do("a", submit("a"), ship), do("a", submit("b"), ship), "error:message"),
     "retried after an unlock": (unlocking, None, "error:undone"),
     "blocked after a refund": (refunding(reraises=True), None, "error:compensation"),
@@ -294,18 +301,10 @@ DEPLOYS = {
     "blocked under a timeout": (timed(await_child), None, "error:timeout"),
     "freed from a timeout": (timed(await_child), await_child, "note:freed"),
 }
-SLOW_DEPLOYS = {
-    "concurrent, renamed": (together("a", do("b", "c")), together("x", do("b", "c")), "error:path"),
-}
 
 
-@pytest.mark.parametrize(
-    ("old", "new", "verdict"),
-    [
-        *(pytest.param(*deploy, id=name) for name, deploy in DEPLOYS.items()),
-        *(pytest.param(*deploy, id=name, marks=pytest.mark.slow) for name, deploy in SLOW_DEPLOYS.items()),
-    ],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize(("old", "new", "verdict"), DEPLOYS.values(), ids=list(DEPLOYS))
 async def test_check_reports_the_jobs_that_a_worker_blocks(scene, old, new, verdict):
     await scene.start(old)
     assert await scene.verdict(new or old) == verdict
@@ -390,7 +389,15 @@ async def test_code_is_not_blamed_for_the_missing_result_of_an_added_step(scene,
     assert not await scene.deploy(new)
 
 
-async def test_calls_of_an_unfinished_step_are_not_checked(scene):
+async def test_result_of_a_child_is_not_awaited(scene):
+    async def await_result(agent):
+        await (await submit("a")(agent)).result()
+
+    await scene.start(do(submit("a"), "a"))
+    assert await scene.verdict(do(await_result, "a")) == "unchecked:unreached"
+
+
+async def test_steps_inside_an_unfinished_step_are_not_checked(scene):
     code = do(lambda agent: step("outer", do("a", ship), agent))
     await scene.start(code)
     assert await scene.verdict(code) == "unchecked:inner_steps"

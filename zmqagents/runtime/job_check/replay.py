@@ -240,7 +240,7 @@ class _DrySteps(StepRunner):
         try:
             self._load_values(stored or entry)
         except SerializationError as error:  # reported here, since the handler may not get to see it
-            text = f"a stored value of {label_of(entry)} no longer loads: {error}"
+            text = f"a value no longer loads: {error}"
             self.attempt.stop(JobFinding("error", "unreadable", text, self.attempt.site()))
             await self.attempt.hold(label_of(entry))
         return entry, stored
