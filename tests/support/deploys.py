@@ -1,43 +1,44 @@
-"""A job that a deploy stops, by changing the argument of a step that it has finished."""
-
-from __future__ import annotations
+"""Replaces hosts of tallies on real sockets, and sees whom the others ask for their agents."""
 
 import asyncio
 
-from tests.support.clusters import DEADLINE_S
-from tests.unit.runtime.durable.steps.scripts import ACTOR, calls, paid, reach, script
-from zmqagents import step, wait_for_signal
+from tests.support.clusters import eventually, node_of, within
+from tests.support.tallies import Ledger, Tally
+from zmqagents.protocol.agents.claims import Claims
 
 
-def deploy(version):
-    """Change the price that ``quote`` asks for. Clearing ``calls`` returns to version 0."""
-    calls["version"] = version
+class Deploy:
+    def __init__(self, cluster, monkeypatch):
+        self.cluster = cluster
+        self.hosts = []
+        self.ledger = Ledger()
+        self.asked = []
+        """For each CENSUS that a host of this process has received, the two node ids."""
+        original = Claims.asked
 
+        def asked(claims, peer, frame):
+            self.asked.append({peer, claims._state.node_id})
+            original(claims, peer, frame)
 
-async def quote():
-    return await step("quote", paid, "quote", 10 + calls["version"])
+        monkeypatch.setattr(Claims, "asked", asked)
 
+    async def add_hosts(self, count):
+        for _ in range(count):
+            self.hosts.append(await self.cluster.host(Tally))
 
-async def order(_):
-    price = await quote()
-    await wait_for_signal("go")
-    return await step("charge", paid, "charge", price)
+    async def check(self, host_count):
+        """Wait until all know so many hosts, and call old and new tallies."""
+        directories = [node_of(host).directory for host in self.hosts]
+        await eventually(lambda: all(len(one.claimants("tally")) == host_count for one in directories))
+        await within(self.ledger.check(self.hosts[-1]))
 
-
-async def stopped(job):
-    """Wait for the job to stop, and return its status."""
-    async with asyncio.timeout(DEADLINE_S):
-        while (status := await job.status()).difference is None:  # noqa: ASYNC110 - as a user would
-            await asyncio.sleep(0.005)
-    return status
-
-
-async def stopped_order(runtime, function=order, job_id="o", agent=ACTOR, **options):
-    """A job that has got the signal "go" after a deploy, and has stopped."""
-    deploy(0)
-    job = await runtime.submit(script(function), agent, job_id=job_id, **options)
-    await reach(job, "waiting")
-    deploy(1)
-    await job.signal("go")
-    await stopped(job)
-    return job
+    async def restart_oldest(self, host_count):
+        """Replace a host under load. Returns whether the hosts that stay have asked each other again."""
+        await self.check(host_count)
+        self.asked.clear()
+        oldest = self.hosts.pop(0)
+        staying = {node_of(host).node_id for host in self.hosts}
+        await self.add_hosts(1)
+        await within(asyncio.gather(oldest.stop(), self.ledger.check(self.hosts[-1])))
+        await self.check(host_count)
+        return any(pair <= staying for pair in self.asked)

@@ -5,7 +5,7 @@ from asyncio import to_thread
 import pytest
 
 from tests.integration.blocking import test_client
-from tests.support.deploys import deploy, quote, stopped_order
+from tests.support.stopped_jobs import deploy, quote, stopped_order
 from tests.unit.runtime.durable.steps.scripts import ACTOR, Actor, calls, flaky
 from zmqagents import JobBlockedError, JobFailedError, conversations, step
 from zmqagents.conversations import FunctionAdapter

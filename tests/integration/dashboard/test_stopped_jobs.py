@@ -9,9 +9,9 @@ from playwright.async_api import expect
 from tests.integration.dashboard import test_live_cluster as live
 from tests.support.accessibility import contrast_violations
 from tests.support.clusters import within
-from tests.support.deploys import stopped_order
 from tests.support.internals import limit_scheduler
 from tests.support.processes import FORKED, ROOT
+from tests.support.stopped_jobs import stopped_order
 from tests.unit.runtime.durable.steps.scripts import ACTOR, Actor, reach, script
 from zmqagents import step, wait_for_signal
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 
 from tests.integration.http.servers import ASYNC, problem, stream
-from tests.support.deploys import deploy, order, stopped
+from tests.support.stopped_jobs import deploy, order, stopped
 from tests.unit.runtime.durable.steps.scripts import reach
 from zmqagents.http import user_key
 from zmqagents.runtime.durable.jobs import server

@@ -7,7 +7,7 @@ import pytest
 from autogen_core import AgentId
 
 from tests.support.clusters import within
-from tests.support.deploys import deploy, quote, stopped_order
+from tests.support.stopped_jobs import deploy, quote, stopped_order
 from tests.unit.runtime.durable.steps.scripts import ACTOR, Actor, calls, script
 from zmqagents import JobBlockedError, durable_sleep, wait_for_job
 from zmqagents.testing import AgentCluster, ReplayWarning, crash_test

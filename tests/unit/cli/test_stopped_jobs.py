@@ -3,7 +3,7 @@
 import pytest
 
 from tests.support.clusters import within
-from tests.support.deploys import order, stopped_order
+from tests.support.stopped_jobs import order, stopped_order
 from tests.unit.cli import test_job_journals as journals
 from tests.unit.cli.test_job_journals import document, reaching, run, ship
 from tests.unit.runtime.durable.steps.scripts import reach

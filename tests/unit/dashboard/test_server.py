@@ -8,7 +8,7 @@ from starlette.applications import Starlette
 from starlette.routing import Mount
 
 from tests.support.clusters import endpoint_of, eventually, new_cluster
-from tests.support.deploys import stopped_order
+from tests.support.stopped_jobs import stopped_order
 from tests.unit.runtime.durable.steps.scripts import ACTOR, Actor, reach, script
 from zmqagents import wait_for_signal
 from zmqagents.admin.inspection import InspectingRuntime

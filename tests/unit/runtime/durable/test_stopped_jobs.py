@@ -8,7 +8,7 @@ import pytest
 from autogen_core import AgentId
 
 from tests.support.clusters import eventually
-from tests.support.deploys import deploy, order, quote, stopped, stopped_order
+from tests.support.stopped_jobs import deploy, order, quote, stopped, stopped_order
 from tests.twins.clock import block_loop
 from tests.unit.runtime.durable.steps.scripts import ACTOR, Actor, calls, flaky, paid, reach, script
 from zmqagents import (
