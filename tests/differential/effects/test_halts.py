@@ -1,4 +1,4 @@
-"""A halted job ends, wherever it is halted and whatever it does next.
+"""A job whose replay differs is blocked, and a turn fails, wherever that happens and whatever it does next.
 
 The table has every sender, by every kind of halt, by every kind of work that follows. The first worker is stopped
 during the first act, whose second run then differs from it. A seeded part has every value, and the others are soaks.
@@ -18,10 +18,10 @@ from tests.differential.effects.story import EXPORT, MAILBOX, Run, Story, lines_
 from tests.support.clusters import eventually, within
 from tests.twins.clock import Runner, VirtualLoop
 from tests.unit.runtime.wired import wired_cluster
-from zmqagents import JobFailedError, Retry, durable_sleep, step
+from zmqagents import durable_sleep, step
 from zmqagents.conversations import ask
-from zmqagents.runtime.durable.attempt.handler import current_job_handler
-from zmqagents.runtime.durable.core.warnings import WarningKind
+from zmqagents.runtime.api.current_job import settle_difference
+from zmqagents.runtime.durable.attempt.handler import current_steps
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -31,21 +31,8 @@ EARLIER, LATER = AgentId("ledger", "earlier"), AgentId("ledger", "later")
 # -- halts. Each prepares its halt on the first worker, and causes it on the second.
 
 
-async def strict_replay(story):
-    if story.run.sender == "bare_function":  # see ``IMPOSSIBLE``
-        await (await story.runtime.submit(str(story.is_first), EARLIER)).result()
-    else:
-        await step("label", str, story.is_first)
-
-
-async def shifted_items(story):
-    async def bill(customer):
-        if customer == "bob":
-            story.is_prepared.set()
-            raise ConnectionError("the bank is down")
-
-    for customer in ("ann", "bob") if story.is_first else ("bob", "cy"):
-        await step.options(retry=Retry(attempts=9, backoff_s=1))("bill", bill, customer)
+async def other_arguments(story):
+    await step("label", str, story.is_first)
 
 
 async def shifted_messages(story):
@@ -53,16 +40,15 @@ async def shifted_messages(story):
         await (await story.runtime.submit(text, EARLIER)).result()
 
 
-async def no_source(story):
-    if not story.is_first:  # ``test_batches.py`` takes the source away
-        current_job_handler().warn(WarningKind.NO_SOURCE, "step 'ship'")
+async def adapter(story):
+    if not story.is_first:
+        await settle_difference("a tool has lost its change")
 
 
 HALTS = {
-    strict_replay: "strict_replay has stopped it",
-    shifted_items: "the loop's items have changed",
-    shifted_messages: "with other messages and in another order",
-    no_source: "source file is missing",
+    other_arguments: "has other arguments",
+    shifted_messages: "another message",
+    adapter: "a tool has lost its change",
 }
 
 
@@ -110,23 +96,26 @@ class HaltedStory(Story):
         return f"<{number} call tea {number}>"
 
     async def _halt_and_work(self):
-        if self.halt in (strict_replay, no_source):
-            await self.halt(self)
-            await self.work(self)
-            return
-        # These block their own task, so the work follows in another.
-        attempt = current_job_handler()
+        # A halt blocks its own task, so the work follows in another.
+        control = current_steps().control
         halting = asyncio.ensure_future(self.halt(self))
         try:
-            await eventually(attempt.reason_to_halt)
+            await eventually(lambda: control.difference or halting.done())
             await self.work(self)
         finally:
             halting.cancel()
 
 
+async def stopped(job):
+    """Return the job's status once it has ended or is blocked."""
+    while (status := await job.status()).difference is None and status.finished is None:  # noqa: ASYNC110
+        await asyncio.sleep(0.01)
+    return status
+
+
 async def play(sender, halt, work):
     async with wired_cluster() as cluster:
-        stage = Stage(Run(sender, "equal", "serial", "halt"), cluster, strict_replay=halt is strict_replay)
+        stage = Stage(Run(sender, "equal", "serial", "halt"), cluster)
         stage.story_class = partial(HaltedStory, halt, WORK[work])
         try:
             await start_recipients(stage.office)
@@ -135,24 +124,28 @@ async def play(sender, halt, work):
             await within(stage.first.is_prepared.wait())
             await asyncio.sleep(0.01)
             await stage.replace_worker()
-            with pytest.raises((JobFailedError, ConnectionError, RuntimeError)) as raised:
-                await within(job.result())
+            status = await within(stopped(job))
         finally:
             for future in stage.first.held:  # a thread may be waiting for it
                 future.cancel()
-        is_own_error = work == "raise" or (work == "wait" and "is inside step" in str(raised.value))
-        assert HALTS[halt] in str(raised.value) or is_own_error
-        assert (await job.status()).state == "failed"
+        assert HALTS[halt] in status.last_error
+        assert status.state == ("queued" if SENDERS[sender].is_job else "failed")
         assert stage.stories[-1].shipped == []
         assert [job async for job in stage.office.jobs(LATER)] == []
         assert "milk" not in await lines_of(stage.office, "earlier")
 
 
+def is_possible(sender, halt):
+    """A graph node's stored step stands, whatever its arguments."""
+    return halt is not other_arguments or not sender.startswith(("graph", "langchain"))
+
+
 def table():
-    cells = [cell for cell in itertools.product(SENDERS, HALTS, WORK) if cell[:2] != IMPOSSIBLE]
-    pairs = itertools.product(HALTS, WORK)
-    pairs = random.Random(1).sample(list(pairs), len(SENDERS))
-    part = {(sender, *pair) for sender, pair in zip(SENDERS, pairs, strict=True)} | ALWAYS
+    cells = [cell for cell in itertools.product(SENDERS, HALTS, WORK) if is_possible(*cell[:2])]
+    shuffled = random.Random(1).sample(cells, len(cells))
+    part = set(ALWAYS)
+    for sender, work in zip(SENDERS, itertools.cycle(WORK)):
+        part.add(next(cell for cell in shuffled if (cell[0], cell[2]) == (sender, work)))
     assert set().union(*part.intersection(cells)) == set().union(*cells), "the part lacks a value"
     return [
         pytest.param(
@@ -162,17 +155,16 @@ def table():
     ]
 
 
-IMPOSSIBLE = "bare_function", shifted_items  # a hosted function's own steps are matched by their arguments
 ALWAYS = {
-    ("bare_function", strict_replay, "submit"),
-    ("job_steps", strict_replay, "submit"),  # the step awaits a blocked submit
-    ("graph_nodes", shifted_items, "step"),  # the node's step is open beside it
-    ("graph_subgraphs", strict_replay, "return"),
-    ("graph_nodes_in_a_step", strict_replay, "return"),  # a node awaits its subgraph, whose next node is blocked
+    ("bare_function", other_arguments, "submit"),
+    ("job_steps", other_arguments, "submit"),  # the step awaits a blocked submit
+    ("graph_nodes", shifted_messages, "step"),  # the node's step is open beside it
+    ("graph_subgraphs", adapter, "return"),
+    ("graph_nodes_in_a_step", adapter, "return"),  # a node awaits its subgraph, whose next node is blocked
 }
 
 
 @pytest.mark.parametrize(("sender", "halt", "work"), table())
-def test_halted_job_becomes_a_dead_letter_and_begins_nothing(sender, halt, work):
+def test_halted_job_stops_and_begins_nothing(sender, halt, work):
     with Runner(loop_factory=asyncio.new_event_loop if SENDERS[sender].has_threads else VirtualLoop) as runner:
         runner.run(play(sender, halt, work))

@@ -11,7 +11,7 @@ from langgraph.prebuilt import ToolNode
 
 from tests.differential.effects.story import host_ledgers, lines_of
 from tests.unit.runtime.durable.steps.scripts import calls, flaky, reach
-from zmqagents import Retry, conversations
+from zmqagents import JobFailedError, Retry, conversations
 
 pytestmark = pytest.mark.slow
 
@@ -126,11 +126,11 @@ async def test_subagents_that_start_anew_send_equal_messages_once(shop, each, la
     assert all(receipt.startswith(text) for text, receipt in shop.receipts.items())
 
 
-async def test_subagent_that_starts_anew_gets_a_new_job_and_a_warning_for_another_message(shop):
-    warnings = await shop.run(chain(node_over(["Get tea", "Get milk"], shop.subagent())))
+async def test_subagent_that_starts_anew_stops_the_turn_before_it_sends_another_message(shop):
+    with pytest.raises(JobFailedError, match="another message"):
+        await shop.run(chain(node_over(["Get tea", "Get milk"], shop.subagent())))
 
-    assert shop.receipts == {"tea": "tea 1", "milk": "milk 2"}
-    assert "the retry has sent another message. Both have arrived" in warnings[-1]
+    assert await shop.booked() == (["tea"], 1)
 
 
 async def test_subagent_that_resumes_keeps_its_messages_from_a_later_node(shop):
@@ -281,6 +281,6 @@ async def test_overtaken_turn_that_takes_the_same_way_does_not_repeat_a_message_
         calls["clock"] += 1
         await shop.book(f"tea at {calls['clock']}")
 
-    [warning] = await retried_after_a_later_turn(shop, order, retries_at="order")
-    assert "the first one stands" in warning
+    with pytest.raises(JobFailedError, match="another message"):
+        await retried_after_a_later_turn(shop, order, retries_at="order")
     assert await shop.booked() == (["tea at 1"], 1)

@@ -9,7 +9,7 @@ from tests.integration.conversations.conformance.script import Log, call, plan
 from tests.support.clusters import eventually
 from tests.unit.runtime.durable.steps.scripts import SOLOIST, Actor, Soloist, calls, paid, script
 from tests.unit.runtime.durable.workers import gates
-from zmqagents import JobConflictError, step
+from zmqagents import JobConflictError, JobFailedError, step
 from zmqagents.conversations import Conversation, host, tool_call_key
 
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("framework", [*shops.FRAMEWORKS, shops.openai_agents])]
@@ -47,11 +47,11 @@ def deploy(request, framework, start_host, kill, tmp_path, monkeypatch):
             await send(worker, f"{script(pay)} {fields}")
             await gates[gate].wait()
 
-        worker = await start_host(Actor, drain_timeout_s=0, strict_replay=True)
+        worker = await start_host(Actor, drain_timeout_s=0)
         await host(worker, framework([charge]), name="shop")
         return worker
 
-    async def deploy(send, old_fields, new_fields):
+    async def deploy(send, old_fields, new_fields, *, stops_with=None):
         chat = Conversation(await start_host(Soloist), "shop", "ann")
         old = await start_worker(send, old_fields, "old")
         turn = await chat.submit(plan("Hi", [call("charge")]))
@@ -62,6 +62,11 @@ def deploy(request, framework, start_host, kill, tmp_path, monkeypatch):
             await old.stop()
         gates["new"].set()
         await start_worker(send, new_fields, "new")
+        if stops_with is not None:
+            with pytest.raises(JobFailedError, match=stops_with):
+                await turn.result()
+            assert calls["payment"] == 1
+            await turn.resume(changed="run")
         assert (await turn.result()).text == "Heard Hi <charged>"
         return calls["payment"], (await turn.status()).warnings
 
@@ -86,6 +91,5 @@ async def test_call_with_the_key_of_the_tool_call_is_refused_if_it_has_a_new_fie
     assert payments == 1
 
 
-async def test_call_with_a_new_field_gets_a_warning_that_names_the_way_out(deploy):
-    _, [warning] = await deploy(by_call, "euros", "euros note")
-    assert "job_id=tool_call_key()" in warning
+async def test_call_with_another_message_stops_the_turn_until_an_operator_has_it_sent(deploy):
+    assert await deploy(by_call, "euros", "euros note", stops_with="another message") == (2, ())
