@@ -29,6 +29,7 @@ class DifferenceKind(Enum):
     UNCERTAIN = "{} follows a step that has run again, and may be another item's. Put the item into its name"
     RESULT = "{}. Return plain data from a step, and convert it afterwards"
     RESPONSE = "the response to {} was too large to store, or is no message. Make the call in a step"
+    UNREADABLE = "the replay can't go on: {}"
     CHANGE_REPEATED = (
         "the replay would change {} of the agent's state again. Make the change in a step, or after the last step"
         " and wait"
@@ -50,7 +51,7 @@ class DifferenceKind(Enum):
 
     def about(self, subject: str, site: str = "") -> Difference:
         """Build the difference for a step or call. ``site`` is its source line, or empty if that is unknown."""
-        if self is not DifferenceKind.OTHER:
+        if self not in (DifferenceKind.OTHER, DifferenceKind.UNREADABLE):
             subject = abridged(subject, MAX_SUBJECT_CHARS)
         text = self.value.format(subject) + (f" ({site})" if site else "")
         return Difference(self.name.lower(), text if self.can_keep else f"{text}. There is no outcome to keep")
@@ -58,7 +59,7 @@ class DifferenceKind(Enum):
     @property
     def can_keep(self) -> bool:
         """Whether the journal has an outcome that could stand. If not, only ``changed="run"`` continues the job."""
-        return self not in (DifferenceKind.ADDED, DifferenceKind.RESPONSE, DifferenceKind.CALL, DifferenceKind.EXPIRED)
+        return self.name not in ("ADDED", "RESPONSE", "UNREADABLE", "CALL", "EXPIRED")
 
     def is_kind_of(self, difference: Difference | None) -> bool:
         """Return whether a stored difference has this kind."""

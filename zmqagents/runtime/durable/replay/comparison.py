@@ -13,6 +13,7 @@ model calls that they come from.
 
 from __future__ import annotations
 
+from zmqagents.errors import SerializationError
 from zmqagents.runtime.durable.core.differences import DifferenceKind
 from zmqagents.runtime.durable.core.endings import Interruption
 from zmqagents.runtime.durable.core.entries import UNDONE, Entry, label_of
@@ -107,6 +108,14 @@ class Comparison:
                 return False
             self.keep(stored)
         return not stored.changed or await self._changes.stands(stored)
+
+    async def settle_unreadable(self, error: SerializationError) -> None:
+        """Stop the job at an outcome that no longer loads, which the handler would take for a failure of its step.
+
+        Returns if the step is to run again. A clean-up gets the error.
+        """
+        if await self._control.settle(DifferenceKind.UNREADABLE, str(error)) != "run":
+            raise error
 
     async def reach(self, scope: Scope, entry: Entry, *, is_renamed: bool = False) -> None:
         """Note that the handler has asked for an entry, and finish the replay if that was the last."""

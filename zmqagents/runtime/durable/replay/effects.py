@@ -18,12 +18,10 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import Context, ContextVar, copy_context
 from functools import cached_property, partial
-from typing import Any, Protocol
-
-from msgspec import Struct
+from typing import Any, Protocol, TypeAlias
 
 from zmqagents._tasks import create_task, setting
 from zmqagents.errors import SerializationError
@@ -31,12 +29,12 @@ from zmqagents.runtime.calls.client import Call
 from zmqagents.runtime.calls.streaming import PartQueue
 from zmqagents.runtime.context import RunningHandler
 from zmqagents.runtime.durable.core.differences import DifferenceKind
-from zmqagents.runtime.durable.core.entries import EffectKind, Ending, Entry, label_of
+from zmqagents.runtime.durable.core.entries import EffectKind, Entry, label_of
 from zmqagents.runtime.durable.core.handler_life import CANCEL_DELIVERED, CANCEL_PENDING
 from zmqagents.runtime.durable.core.message import Payload, encode
 from zmqagents.runtime.durable.introspection import is_awaited
-from zmqagents.runtime.durable.replay.digester import PLAIN
 from zmqagents.runtime.durable.replay.digests import KnownDigests, digest_of_message, digest_of_value
+from zmqagents.runtime.durable.replay.effect_records import Effect, Records, flat_copy
 from zmqagents.runtime.durable.replay.identities import CLAIM_S
 from zmqagents.runtime.durable.replay.outcomes import raised_from
 from zmqagents.runtime.durable.replay.snapshots import snapshot
@@ -47,9 +45,22 @@ from zmqagents.runtime.serialization.failures import is_failure
 
 MAX_EFFECTS = 100_000  # of one job; a replay stops at a call beyond them, and sends an event again
 MAX_HELD_BYTES = 64 << 20  # of the responses since the journal's last entry; a replay stops at one beyond them
+MAX_UNHASHED_BYTES = 1 << 20  # up to which a job without a journal holds copies of its messages
 
 skipped_events: ContextVar[int] = ContextVar("zmqagents_skipped_events", default=0)
 """How many recorded events equal the one being published. Its token must not be one of theirs."""
+
+
+_Outcome: TypeAlias = tuple[Any, BaseException | None]
+"""A response, or else an exception."""
+
+
+def _delivered(steps: StepRunner, stored: Entry, outcome: _Outcome) -> Any:
+    response, error = outcome
+    if error is not None:
+        steps.root.add_failure(error, stored)
+        raise error
+    return response
 
 
 class EffectSource(Protocol):
@@ -62,60 +73,6 @@ class EffectSource(Protocol):
         """Return whether the attempt has been asked to end at once."""
 
 
-class _Effect(Struct, eq=False):
-    """A call, event or reminder of this attempt."""
-
-    kind: EffectKind
-    name: str
-    digest: bytes
-    seen: int
-    is_own: bool
-    """Whether the handler's own task makes it."""
-    handled: BaseException | None
-    """The exception that the handler was handling when it began, if any."""
-    message_id: bytes = b""
-    is_awaited: bool = False
-    """Whether another task makes it, and the handler has awaited that task to its end."""
-    outcome: Ending = ""
-    ended_ms: int = 0
-    output: StepOutput | None = None
-    """The response and its parts; None for an event, or if they can't be stored."""
-    error: BaseException | None = None
-    entry: Entry | None = None
-
-
-class _Records:
-    """The stored effects that a replay has not reached."""
-
-    def __init__(self, entries: Iterator[Entry]) -> None:
-        self._by_message: dict[tuple[str, bytes], dict[int, Entry]] = {}
-        self._by_position: dict[tuple[str, int], dict[int, Entry]] = {}
-        self.copies: Counter[tuple[str, bytes]] = Counter()
-        """How many records each message had."""
-        for entry in sorted(entries, key=lambda entry: entry.path[0][1]):
-            self.copies[entry.path[0][0], entry.arguments] += 1
-            for group in self._groups_of(entry):
-                group[entry.index] = entry
-
-    def _groups_of(self, entry: Entry) -> Iterator[dict[int, Entry]]:
-        name = entry.path[0][0]
-        if not entry.renamed and entry.outcome != "abandoned":
-            yield self._by_position.setdefault((name, entry.seen[0]), {})
-        for digest in filter(None, (entry.arguments, entry.closure)):
-            yield self._by_message.setdefault((name, digest), {})
-
-    def equal_to(self, effect: _Effect) -> Iterator[Entry]:
-        for digest in (effect.digest, effect.message_id):
-            yield from self._by_message.get((effect.name, digest), {}).values()
-
-    def in_place_of(self, effect: _Effect) -> Entry | None:
-        return next(iter(self._by_position.get((effect.name, effect.seen), {}).values()), None)
-
-    def remove(self, entry: Entry) -> None:
-        for group in self._groups_of(entry):
-            group.pop(entry.index, None)
-
-
 class Effects:
     """Holds, stores and replays the effects of one attempt's handler."""
 
@@ -123,16 +80,15 @@ class Effects:
         self._attempt = attempt
         self._codec = codec
         self._now_ms = now_ms
-        self.held: list[_Effect] = []
+        self.held: list[Effect] = []
         self._held_bytes = 0
-        self._digests = KnownDigests()
         """Stands in for the journal's until the job has a step."""
-        self._stored: list[_Effect] = []
+        self._stored: list[Effect] = []
         """The calls that this attempt has stored, while a failure could still reset them."""
         self.in_flight = 0
         self.last_seen = -2
         """The index of the latest outcome on which an effect has followed; -1 if that precedes all outcomes."""
-        self.added: list[tuple[Context, _Effect, Callable[[], Awaitable[None]]]] = []
+        self.added: list[tuple[Context, Effect, Callable[[], Awaitable[None]]]] = []
         """The events without a record, until the replay has caught up."""
         self.is_sending_added = False
 
@@ -155,13 +111,13 @@ class Effects:
         steps = self._attempt.steps
         try:
             effect = self._begin(kind, name, message)
-            stored = None if steps is None else await self._replay(steps, effect, call, is_harmless=is_harmless)
+            replayed = None if steps is None else await self._replay(steps, effect, call, is_harmless=is_harmless)
         except BaseException:
             work.close()
             raise
-        if steps is not None and stored is not None:
+        if steps is not None and replayed is not None:
             work.close()
-            return self._outcome_of(steps, stored)
+            return _delivered(steps, *replayed)
         streamed = None if call is None or call.parts is None else self._watch(call.parts)
         self.in_flight += 1
         try:
@@ -176,21 +132,33 @@ class Effects:
             await self._take_turn(effect)
         return response
 
-    def _begin(self, kind: EffectKind, name: str, message: Any) -> _Effect:
+    def _begin(self, kind: EffectKind, name: str, message: Any) -> Effect:
         steps = self._attempt.steps
-        try:
-            digest = digest_of_message(
-                message, self._codec, self._digests if steps is None else steps.journal.loaded_digests
-            )
-        except Exception:  # noqa: BLE001 - a local message need not be serializable
-            digest = digest_of_value((type(message).__name__, message))
         seen = -1 if steps is None else steps.control.order.seen
-        return _Effect(kind, name, digest, seen, asyncio.current_task() is self._attempt.running.task, sys.exception())
+        effect = Effect(kind, name, b"", seen, asyncio.current_task() is self._attempt.running.task, sys.exception())
+        flat = flat_copy(message) if steps is None else None
+        if flat is None or self._held_bytes + flat[1] > MAX_UNHASHED_BYTES:
+            effect.digest = self._digest_of(message)
+        else:
+            effect.message = flat[0]
+            self._held_bytes += flat[1]
+        return effect
+
+    @cached_property
+    def _digests(self) -> KnownDigests:
+        # A journal that has entries is loaded before the handler runs.
+        return KnownDigests() if self._attempt.steps is None else self._attempt.steps.journal.loaded_digests
+
+    def _digest_of(self, message: Any) -> bytes:
+        try:
+            return digest_of_message(message, self._codec, self._digests)
+        except Exception:  # noqa: BLE001 - a local message need not be serializable
+            return digest_of_value((type(message).__name__, message))
 
     async def _replay(
-        self, steps: StepRunner, effect: _Effect, call: Call | None, *, is_harmless: bool
-    ) -> Entry | None:
-        """Return the effect's record once the handler may have its outcome, or None once the effect may happen."""
+        self, steps: StepRunner, effect: Effect, call: Call | None, *, is_harmless: bool
+    ) -> tuple[Entry, _Outcome] | None:
+        """Return the effect's record and outcome when their turn has come, or None once the effect may happen."""
         control = steps.control
         if not control.is_recording and control.difference is None:  # its outcome can't be stored any more
             return None
@@ -199,13 +167,17 @@ class Effects:
         with control.activity():
             stored = await self._claim(steps, effect) if steps.journal.loaded_count else None
             if stored is not None and await self._has_replayed(steps, stored, call):
-                return stored
+                try:
+                    return stored, self._decoded(steps, stored)
+                except SerializationError as unreadable:
+                    await steps.comparison.settle_unreadable(unreadable)
+                    steps.journal.reset([stored])
             if steps.root.unreached is not None and not is_harmless:
                 await steps.comparison.catch_up(steps.root, f"{effect.name} would be made")
             await self._admit(steps, effect)
         return None
 
-    async def _claim(self, steps: StepRunner, effect: _Effect) -> Entry | None:
+    async def _claim(self, steps: StepRunner, effect: Effect) -> Entry | None:
         """Return the record of an equal message, or of another one that an operator lets stand."""
         stored = self._equal_record(steps, effect)
         if stored is None and self._records.in_place_of(effect) is not None:
@@ -234,7 +206,7 @@ class Effects:
         steps.journal.reset([stored])
         await steps.comparison.reach(steps.root, stored)
 
-    def _equal_record(self, steps: StepRunner, effect: _Effect) -> Entry | None:
+    def _equal_record(self, steps: StepRunner, effect: Effect) -> Entry | None:
         unreached = steps.root.unreached
         for stored in self._records.equal_to(effect):
             # As in ``identities.py``, a later item's record is passed over only if the items look alike.
@@ -243,7 +215,7 @@ class Effects:
                 return stored
         return None
 
-    async def _settle_other_message(self, steps: StepRunner, effect: _Effect) -> Entry | None:
+    async def _settle_other_message(self, steps: StepRunner, effect: Effect) -> Entry | None:
         """Stop the job if a record with another message is in the effect's place. Return it if it stands."""
         other = self._records.in_place_of(effect)
         if other is None or other.is_kept:
@@ -255,12 +227,12 @@ class Effects:
         return None
 
     @cached_property
-    def _records(self) -> _Records:
+    def _records(self) -> Records:
         steps = self._attempt.steps
         if steps is None:
-            return _Records(iter(()))
+            return Records(iter(()))
         entries, loaded = steps.journal.entries.directly_in(()), steps.journal.loaded_count
-        return _Records(one for one in entries if one.effect and one.has_ended and one.index < loaded)
+        return Records(one for one in entries if one.effect and one.has_ended and one.index < loaded)
 
     async def _has_replayed(self, steps: StepRunner, stored: Entry, call: Call | None) -> bool:
         if call is not None and call.parts is not None and (body := steps.journal.body_of(stored)):
@@ -273,16 +245,10 @@ class Effects:
         token.link_future(replaying)
         return await replaying
 
-    def _outcome_of(self, steps: StepRunner, stored: Entry) -> Any:
-        if not stored.has_output:
-            return None
-        response, error, _ = steps.outcomes.decode(stored, steps.journal.body_of(stored))
-        if error is not None:
-            steps.root.add_failure(error, stored)
-            raise error
-        return response
+    def _decoded(self, steps: StepRunner, stored: Entry) -> _Outcome:
+        return steps.outcomes.decode(stored, steps.journal.body_of(stored))[:2] if stored.has_output else (None, None)
 
-    async def _admit(self, steps: StepRunner, effect: _Effect) -> None:
+    async def _admit(self, steps: StepRunner, effect: Effect) -> None:
         """Wait until an effect without a record may happen. Raises CancelledError if the attempt ends first."""
         control = steps.control
         # A cancelled job's replay has to go on, to the steps that its clean-up undoes.
@@ -329,7 +295,7 @@ class Effects:
         return payload
 
     def _end(
-        self, effect: _Effect, response: Any, error: BaseException | None, streamed: Callable[[], list[Payload]] | None
+        self, effect: Effect, response: Any, error: BaseException | None, streamed: Callable[[], list[Payload]] | None
     ) -> None:
         """Hold an effect that has ended, unless the end of the attempt has cut it off."""
         steps = self._attempt.steps
@@ -341,25 +307,33 @@ class Effects:
         elif is_failure(error):
             effect.outcome, effect.error = "failed", error
         elif effect.kind == "call" and self._is_cancelled_by_handler():
-            effect.outcome = "abandoned"
+            effect.outcome, effect.ended_ms = "abandoned", self._now_ms()
         if (
             not effect.outcome
             or len(self.held) + (0 if steps is None else steps.journal.entries.effects) >= MAX_EFFECTS
         ):
             return
-        effect.ended_ms = self._now_ms()
         if effect.kind != "event":
-            try:
-                module = "builtins" if type(response) in PLAIN else type(response).__module__
-                effect.output = StepOutput(self._encoded(response), module, [] if streamed is None else streamed())
-            except Exception:  # noqa: BLE001 - only a replay needs it, and stops there
-                effect.output = None
+            flat = flat_copy(response) if streamed is None else None
+            if flat is None or self._held_bytes + flat[1] > MAX_HELD_BYTES:
+                effect.output = self._output_of(response, streamed)
+            else:
+                effect.response = flat
+                self._held_bytes += flat[1]
         self.last_seen = max(self.last_seen, effect.seen)
         self.held.append(effect)
         if not effect.is_own and (task := asyncio.current_task()) is not None and is_awaited(task):
             task.add_done_callback(partial(self._task_ended, effect))
 
-    def _task_ended(self, effect: _Effect, task: asyncio.Task[Any]) -> None:
+    def _output_of(self, response: Any, streamed: Callable[[], list[Payload]] | None = None) -> StepOutput | None:
+        try:
+            return StepOutput(
+                self._encoded(response), type(response).__module__, [] if streamed is None else streamed()
+            )
+        except Exception:  # noqa: BLE001 - only a replay needs it, and stops there
+            return None
+
+    def _task_ended(self, effect: Effect, task: asyncio.Task[Any]) -> None:
         """Make a replay reach the effect of a task that has ended by itself, unlike a heartbeat."""
         steps = self._attempt.steps
         effect.is_awaited = not task.cancelled()
@@ -373,7 +347,7 @@ class Effects:
             return not self._attempt.is_interrupted()
         return steps.control.phase not in CANCEL_DELIVERED and steps.control.is_by_handler(steps.control.phase)
 
-    async def _take_turn(self, effect: _Effect) -> None:
+    async def _take_turn(self, effect: Effect) -> None:
         """Let the outcomes that precede a concurrent call in the journal reach the handler first, as in a replay."""
         steps = self._attempt.steps
         if steps is None or effect.kind != "call" or not steps.control.is_recording:
@@ -428,9 +402,9 @@ class Effects:
                 await self._send(effect, partial(send, message))
         else:
             self._skipped[name, effect.digest] += 1
-            self._outcome_of(steps, stored)
+            _delivered(steps, stored, self._decoded(steps, stored))
 
-    def _stands_in_place(self, steps: StepRunner, effect: _Effect) -> bool:
+    def _stands_in_place(self, steps: StepRunner, effect: Effect) -> bool:
         other = self._records.in_place_of(effect)
         return other is not None and (other.is_kept or bool(steps.control.decision))
 
@@ -438,7 +412,7 @@ class Effects:
     def _skipped(self) -> Counter[tuple[str, bytes]]:
         return Counter()
 
-    async def _send(self, effect: _Effect, send: Callable[[], Awaitable[None]]) -> None:
+    async def _send(self, effect: Effect, send: Callable[[], Awaitable[None]]) -> None:
         self.in_flight += 1
         try:
             await send()
@@ -473,9 +447,14 @@ class Effects:
         steps = self._attempt.steps
         if steps is None:
             return
-        journal = steps.journal
+        journal, now_ms = steps.journal, self._now_ms()
         held, self.held, self._held_bytes = self.held, [], 0
         for effect in held:
+            effect.ended_ms = effect.ended_ms or now_ms
+            effect.digest = effect.digest or self._digest_of(effect.message)
+            if effect.response is not None:
+                effect.output = self._output_of(effect.response[0])
+                self._held_bytes = 0
             count = len(journal.entries.names_in(()).get(("note", effect.name), ()))
             while journal.entries.find("note", ((effect.name, count),)) is not None:  # a redo leaves gaps
                 count += 1
@@ -497,11 +476,11 @@ class Effects:
             journal.append(entry, self._body_of(steps, effect, entry))
             if effect.error is not None and effect.outcome == "failed":
                 steps.root.add_failure(effect.error, entry)
-            effect.output = None
+            effect.message = effect.response = effect.output = None
             if effect.kind == "call":
                 self._stored.append(effect)
 
-    def _body_of(self, steps: StepRunner, effect: _Effect, entry: Entry) -> bytes:
+    def _body_of(self, steps: StepRunner, effect: Effect, entry: Entry) -> bytes:
         output = effect.output
         if effect.error is not None and effect.outcome == "failed":
             return steps.outcomes.encode(entry, None, effect.error, () if output is None else output.parts)

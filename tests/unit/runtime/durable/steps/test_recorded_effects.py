@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from dataclasses import dataclass
 from uuid import uuid4
 
 import pytest
 from autogen_core import AgentId, CancellationToken
+from pydantic import BaseModel
 
 from tests.support.clusters import eventually
 from tests.unit.runtime.durable.books import BOOK, NOTES, Book, Note
@@ -101,6 +103,33 @@ async def test_record_has_the_response_and_the_message_as_they_were(host):
 
     await Lister.register(host, "lister", Lister)
     assert (await after_a_wait(host, listing), calls["list"]) == (([1, "own"], [1, "own"]), 1)
+
+
+@dataclass
+class Tally:
+    count: int
+
+
+class TallyModel(BaseModel):
+    count: int
+
+
+@pytest.mark.parametrize("cls", [Tally, TallyModel])
+async def test_flat_message_and_response_are_recorded_as_they_were(host, cls):
+    class Doubler(Actor):
+        async def on_message_impl(self, message, ctx):
+            calls["double"] += 1
+            return cls(count=2 * message.count)
+
+    async def doubling(agent):
+        question = cls(count=1)
+        answer = await agent.send_message(question, AgentId("doubler", "1"))
+        question.count += 1
+        answer.count += 1
+        return answer
+
+    await Doubler.register(host, "doubler", Doubler)
+    assert (await after_a_wait(host, doubling), calls["double"]) == ((cls(count=3), cls(count=3)), 1)
 
 
 async def test_race_of_calls_and_a_step_has_the_same_order_in_a_replay(host):
@@ -209,7 +238,7 @@ async def test_call_beyond_a_limit_blocks_only_a_replay(host, monkeypatch, limit
         await call(agent, "second")
         await wait_for_signal("go")
 
-    monkeypatch.setattr(effects, limit, {"MAX_HELD_BYTES": 15, "MAX_EFFECTS": 1}[limit])
+    monkeypatch.setattr(effects, limit, {"MAX_HELD_BYTES": 120, "MAX_EFFECTS": 1}[limit])
     job = await signalled(host, large)
     assert "the call to actor/callee" in await why_blocked(job)
     await job.resume(changed="run")

@@ -6,6 +6,7 @@ import asyncio
 import time
 from contextlib import suppress
 from dataclasses import dataclass, make_dataclass
+from unittest.mock import Mock
 
 import pytest
 
@@ -22,7 +23,8 @@ from tests.unit.runtime.durable.steps.scripts import (
     signalled,
     why_blocked,
 )
-from zmqagents import Retry, durable_sleep, patched, step, wait_for_signal
+from zmqagents import Retry, SerializationError, durable_sleep, patched, step, wait_for_signal
+from zmqagents.runtime.durable.store.storage import Codec
 from zmqagents.testing import AgentCluster, ReplayWarning
 
 AGAIN = Retry(attempts=3, backoff_s=0)
@@ -185,6 +187,23 @@ async def test_step_that_was_cut_off_after_an_inner_one_must_be_reached(start_ho
     kill(first)
     assert "has not reached step 'outer-0/charge'" in await why_blocked((await start_host(Actor)).job(ACTOR, job.id))
     assert calls["charge"] == 1
+
+
+async def test_result_that_no_longer_loads_is_not_taken_for_a_failure(host, monkeypatch):
+    async def shipping(_):
+        try:
+            await step("ship", paid, "ship")
+        except SerializationError, ConnectionError:
+            await step("refund", paid, "refund")
+        await wait_for_signal("go")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Codec, "decode_own", Mock(side_effect=SerializationError("its class is gone")))
+        job = await signalled(host, shipping)
+        assert "the stored result of step 'ship' can't be read: its class is gone" in await why_blocked(job)
+    await job.resume()
+    await job.result()
+    assert (calls["ship"], calls["refund"]) == (1, 0)
 
 
 async def test_running_steps_finish_before_the_job_is_blocked(host):
