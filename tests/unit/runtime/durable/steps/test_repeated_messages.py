@@ -12,6 +12,7 @@ from pydantic import BaseModel, Field
 
 from tests.unit.runtime.durable.steps.scripts import Actor, calls, paid, signalled, warnings_of, why_blocked
 from zmqagents import JobBlockedError, JobConflictError, idempotent, step, wait_for_signal
+from zmqagents.runtime.durable.replay import effects
 
 TILL, TOPIC, NIGHTLY = AgentId("till", "ann"), TopicId("charges", "ann"), "0 2 * * *"
 
@@ -63,6 +64,12 @@ def sent(type_name, **fields):
     return UnknownPayload(type_name, "application/json", json.dumps(fields, separators=(",", ":")).encode())
 
 
+@pytest.fixture
+def _unrecorded(monkeypatch):
+    """As in a job that release 0.13.0 has begun, only its token keeps an event from being applied again."""
+    monkeypatch.setattr(effects, "MAX_EFFECTS", 0)
+
+
 async def replayed(host, first, second):
     """What the till has applied and the job's warnings, if its replay publishes other messages."""
 
@@ -80,10 +87,12 @@ async def replayed(host, first, second):
 # -- events --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.usefixtures("_unrecorded")
 async def test_equal_events_are_each_applied_once_after_a_field_is_added(host):
     assert await replayed(host, [sent("Charge", euros=20)] * 2, [Charge(20)] * 2) == ("sale sale", ())
 
 
+@pytest.mark.usefixtures("_unrecorded")
 async def test_added_event_that_differs_only_in_the_new_field_is_applied(host):
     assert await replayed(host, [sent("Charge", euros=20)], [Charge(20, "fee"), Charge(20)]) == ("sale fee", ())
 
