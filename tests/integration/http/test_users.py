@@ -441,7 +441,7 @@ class TestDeletion:
         assert "has no data" in (await invoke("state", "export", "--user", "bob", "--state", store)).output
 
     @only_sqlite
-    @pytest.mark.parametrize("options", [{}, {"from_step": "copy", "force": True}], ids=["retry", "redo"])
+    @pytest.mark.parametrize("options", [{}, {"from_step": "copy"}], ids=["retry", "redo"])
     async def test_child_is_deleted_although_its_parents_journal_has_dropped_it(
         self, worker, store, running, options, monkeypatch
     ):
@@ -459,7 +459,7 @@ class TestDeletion:
             await job.signal("go")
             with pytest.raises(ValueError, match="too late"):
                 await within(job.result())
-            await job.retry(**options)
+            await job.retry(force=True, **options)
         with monkeypatch.context() as outage:  # once the parent is gone
             outage.setattr(user_data, "rows_of_user", Mock(side_effect=StoreError("it is down")))
             assert (await invoke("state", "forget", "--user", "ann", "--state", store)).exit_code != 0
