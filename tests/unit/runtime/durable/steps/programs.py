@@ -1,8 +1,8 @@
 """Generated jobs with agent state, children, signals and calls, and the agents that run them and take their effects.
 
 A program is a tree of tuples. Each node gets a value, uses it in its effect, and returns the value for the next node.
-The nodes in ``CARELESS`` break a rule of docs/steps.md. The others follow it, except that some make two calls in a
-step. Unlike a workflow of ``workflows.py``, a program has no races, so it has only one right outcome.
+The nodes in ``CARELESS`` have varying values, or break another rule of docs/steps.md. Unlike a workflow of
+``workflows.py``, a program doesn't act on who wins a race, so it has only one right outcome.
 
 What varies by nature, such as the time or a number that is drawn, is a *reading* like ``<job.1=3>``: its place in the
 program, and its number. Outcomes are compared without the numbers that the job has ended up with.
@@ -17,18 +17,31 @@ from collections import Counter, defaultdict
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
+from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, event, rpc
 from hypothesis import strategies as st
 
-from zmqagents import JobFinishedError, Retry, concurrency, durable_sleep, step, wait_for_job, wait_for_signal
+from zmqagents import (
+    JobFinishedError,
+    RemoteCallError,
+    Retry,
+    concurrency,
+    durable_sleep,
+    step,
+    wait_for_job,
+    wait_for_signal,
+)
 from zmqagents.errors import StoreError
 
 CALLEE, CHILD, COLLECTOR = AgentId("ledger", "calls"), AgentId("ledger", "children"), AgentId("collector", "1")
+REMINDED, LISTENER, MARKET = AgentId("ledger", "reminders"), AgentId("listener", "1"), AgentId("market", "1")
+NEWS = TopicId("news", LISTENER.key)
 READING = re.compile(r"<([^<>=]+)=(\d+)>")
 LONG_S = 0.045  # a wait of this length suspends its job
 TIMER_S = 0.1
+SLOW_S = 0.02  # of a call that loses a race
 CALLS = ["call", "two calls", "concurrent calls", "retried call"]
-STORED = {*CALLS, "step", "read", "draw", "refused draw", "nested", "awaited child"}
+FINISHED_STEPS = {*CALLS, "step", "read", "draw", "change in step", "nested"}
+STORED = {*FINISHED_STEPS, "refused draw", "awaited child"}
 """The nodes whose end is in the journal once the handler has seen it."""
 
 _durations_s = st.sampled_from([0, 0.004, LONG_S])
@@ -43,29 +56,32 @@ _waits = st.one_of(
     st.tuples(st.just("awaited child"), st.booleans()),
 )
 _nested = st.tuples(st.just("nested"), st.lists(_effects | _readings, min_size=1, max_size=3))
-_leaves = st.one_of(_effects, _effects, _readings, _waits, _waits, _nested, st.just(("flaky",)))
+_sends = st.one_of(
+    st.tuples(st.sampled_from(["call outside", "event", "reminder"])),
+    st.tuples(st.sampled_from(["call outside", "event", "failing call", "raced calls", "timed call"])),
+)
+_changes = st.tuples(st.just("change in step"), _durations_s)
+_leaves = st.one_of(_effects, _effects, _readings, _waits, _waits, _nested, _sends, _changes, st.just(("flaky",)))
+_acts = _effects | _sends
 
 CARELESS = {
-    "read outside": st.tuples(st.just("read outside"), st.sampled_from(["clock", "state"]), _effects),
-    "varying loop": st.tuples(st.just("varying loop"), _effects),
-    "varying branch": st.tuples(st.just("varying branch"), _effects, _effects),
-    "change in step": st.tuples(st.just("change in step"), _durations_s),
+    "read outside": st.tuples(st.just("read outside"), st.sampled_from(["clock", "state"]), _acts),
+    "varying loop": st.tuples(st.just("varying loop"), st.sampled_from([(1, 0), (1,), (1, 2), (0, 1, 2)]), _acts),
+    "varying branch": st.tuples(st.just("varying branch"), _acts, _acts),
     "change outside": st.just(("change outside",)),
-    "call outside": st.just(("call outside",)),
     "stamped call": st.tuples(st.just("stamped call"), _durations_s),
     "asyncio timer": st.tuples(st.just("asyncio timer"), st.booleans()),
-    "finally outside": st.tuples(
-        st.just("finally outside"), _waits | _effects, st.sampled_from([("call outside",), ("change outside",)])
-    ),
+    "finally outside": st.tuples(st.just("finally outside"), _waits | _effects, st.just(("change outside",))),
     "reraise": st.just(("reraise",)),
 }
+VARYING = ("read outside", "varying loop", "varying branch")
 
 
 def _compounds(nodes):
     return st.one_of(
         st.tuples(st.sampled_from(["sequence", "gather"]), st.lists(nodes, min_size=2, max_size=3)),
         st.tuples(st.sampled_from(["loop", "each"]), nodes),
-        st.tuples(st.just("finally"), nodes, _effects),
+        st.tuples(st.just("finally"), nodes, _acts),
     )
 
 
@@ -76,7 +92,7 @@ _batches = st.tuples(
     st.just("batch"),
     st.sampled_from([(0,), (1,), (0, 1), (0, 2)]),
     st.lists(st.sampled_from([("child",), ("signal",), ("step", 0)]), max_size=1),
-    st.lists(_effects | _readings | _waits | _nested, min_size=1, max_size=2),
+    st.lists(_acts | _readings | _waits | _nested, min_size=1, max_size=2),
 )
 
 
@@ -88,10 +104,12 @@ def _careful(draw):
 
 @st.composite
 def _careless(draw):
-    """Only one node is careless, since its warning would excuse the others."""
-    node = draw(st.one_of(*CARELESS.values()))
+    """Only one node is careless, since it would stop the job before the others."""
+    varying = [CARELESS[name] for name in VARYING]
+    node = draw(st.one_of(*CARELESS.values()) if draw(st.integers(0, 2)) == 2 else st.one_of(varying))
     node = draw(st.sampled_from([node, node, ("loop", node), ("gather", [node, ("step", 0.004)])]))
-    return [*draw(st.lists(_nodes, max_size=1)), node, *draw(st.lists(_nodes, max_size=2))]
+    replay = draw(st.sampled_from([[("sleep", LONG_S)], [("flaky",)], []]))
+    return [*draw(st.lists(_nodes, max_size=1)), node, *replay, *draw(st.lists(_nodes, max_size=2))]
 
 
 careful_programs, careless_programs = _careful(), _careless()
@@ -119,6 +137,8 @@ class World:
     """What happens outside the store, in one run of a program."""
 
     program: list
+    decided: dict | None = None
+    """In an undisturbed run, the ways of the varying branches and loops. Then nothing varies, and nothing is flaky."""
     caller: object = None
     dead: list = field(default_factory=list)
     """The hosts that were killed."""
@@ -128,9 +148,9 @@ class World:
     clock: int = 0
     visits: Counter = field(default_factory=Counter)
     branches: dict = field(default_factory=dict)
-    """By place: the way that a varying branch has last gone."""
-    decided: dict = field(default_factory=dict)
-    """The same, for those that must not vary in this run."""
+    """By place: the way that a varying branch or loop has last gone."""
+    earlier_branches: list = field(default_factory=list)
+    """The same, at the start of each attempt."""
     numbers: dict = field(default_factory=dict)
     """By place: the number of the reading that a handler has last got."""
     executions: dict = field(default_factory=lambda: defaultdict(list))
@@ -140,22 +160,30 @@ class World:
     exposures: int = 0
     covered: int = 0
     """How often careless code has run outside steps, and how many of those a stored step or wait has followed."""
-    careless_steps: set = field(default_factory=set)
-    """The places of those that have begun, and have not ended."""
+    unfinished: set = field(default_factory=set)
+    """The places of the careless nodes that have begun, and have not ended."""
     exposed_hosts: list = field(default_factory=list)
     """Those on which an attempt has ended with careless code that its journal doesn't show."""
-    sent_twice: set = field(default_factory=set)
-    """The places at which one run of a step has repeated a message."""
-    stale_steps: set = field(default_factory=set)
-    """The names of the steps that have run again after that."""
+    senders: dict = field(default_factory=lambda: defaultdict(list))
+    """By place: the attempts that have reached a send outside steps before a finished step had followed it."""
+    answers: dict = field(default_factory=dict)
+    """By place: what the handler has got from such a send, once a finished step has followed it."""
+    quotes: list = field(default_factory=list)
+    """The places of the calls that the market has got."""
+    posted: set = field(default_factory=set)
+    """The places of the events and reminders that a handler has got past."""
+    has_cleaned_up: bool = False
+    """Whether a ``finally`` block has run after a failure."""
+    violations: list = field(default_factory=list)
     approved: set = field(default_factory=set)
     tasks: list = field(default_factory=list)
 
     def begin_attempt(self, host):
-        if self.covered < self.exposures or self.careless_steps:
+        if self.covered < self.exposures or self.unfinished:
             self.exposed_hosts.append(self.host)
         self.host, self.covered = host, self.exposures
-        self.careless_steps.clear()
+        self.unfinished.clear()
+        self.earlier_branches.append(dict(self.branches))
 
     def without_numbers(self, text):
         """A reading that the job has not ended up with keeps its number, and so equals no other."""
@@ -179,16 +207,20 @@ class Run:
 
     def __init__(self, world, agent, job_id):
         self.world, self.agent, self.job_id = world, agent, job_id
+        self.answers = {}
+        self.has_failed = False
 
     @property
     def is_dead(self):
         return self.agent.runtime in self.world.dead
 
     async def node(self, node, name, place, value):
-        exposures = self.world.exposures
+        exposures, answers = self.world.exposures, dict(self.answers)
         value = await getattr(self, "_" + node[0].replace(" ", "_"))(name, place, value, *node[1:])
         if node[0] in STORED and name.startswith("job") and not self.is_dead:
             self.world.covered = max(self.world.covered, exposures)
+            if node[0] in FINISHED_STEPS:
+                self.world.answers = answers | self.world.answers
         self.see(place, value)
         return value
 
@@ -201,17 +233,28 @@ class Run:
     def expose(self):
         self.world.exposures += not self.is_dead
 
-    async def careless_step(self, name, function, place):
+    async def carelessly(self, place, work):
+        """If an outage or a kill cuts this work off, the journal may lack what it has done."""
         if not self.is_dead:
-            self.world.careless_steps.add(place)
-        result = await step(name, function, place)
+            self.world.unfinished.add(place)
+        result = await work
         if not self.is_dead:
-            self.world.careless_steps.discard(place)
+            self.world.unfinished.discard(place)
         return result
 
     def visit(self, place):
         self.world.visits[place] += 1
         return self.world.visits[place]
+
+    def choose(self, place, first, later):
+        """A value that varies between attempts."""
+        self.expose()
+        if self.world.decided is not None:
+            return self.world.decided.get(place, first)
+        if self.is_dead:
+            return first
+        choice = self.world.branches[place] = first if self.visit(place) == 1 else later
+        return choice
 
     def reading(self, source, place):
         self.world.clock += 1
@@ -239,13 +282,20 @@ class Run:
 
     async def _read_outside(self, name, place, _value, source, user):
         self.expose()
-        self.see(f"{place} read", value := self.reading(source, place))
-        return await self.node(user, f"{name}.0", f"{place}.0", value)
+        value = self.reading(source, place) if self.world.decided is None else f"<{place}=0>"
+        self.see(f"{place} read", value)
+        await self.carelessly(place, self.node(user, f"{name}.0", f"{place}.0", value))
+        return value
 
     async def _flaky(self, name, place, value, fails=True):
+        return await self.shipping(name, place, value, fails and self.world.decided is None)
+
+    async def shipping(self, name, place, value, fails=True):
         """It fails until the handler has seen that, so the job's retry succeeds."""
 
         def ship(place):
+            if f"{place}.refund" in self.world.executions and not self.is_dead:
+                self.world.violations.append(f"{place} is shipped after its refund")
             if fails and f"{place} failed" not in self.world.observed:
                 raise RefusedError(place)
 
@@ -258,16 +308,18 @@ class Run:
 
     async def _compensate(self, name, place, value, raises):
         try:
-            return await self._flaky(name, place, value)
+            return await self.shipping(name, place, value)
         except RefusedError:
             await self.node(("step", 0.004), f"{name}.refund", f"{place}.refund", value)
-            if raises:
-                raise RefundedError(value) from None
+            if raises:  # a few retries suffice, since each ends here again
+                raise (RefundedError if self.visit(place) <= 3 else RuntimeError)(value) from None
             return value
 
     async def _reraise(self, name, place, value):
+        if self.world.decided is not None:
+            return await self._compensate(name, place, value, raises=False)
         try:
-            return await self._flaky(name, place, value)
+            return await self.shipping(name, place, value)
         except RefusedError:
             await self.node(("step", 0.004), f"{name}.refund", f"{place}.refund", value)
             raise
@@ -296,7 +348,7 @@ class Run:
             self.agent.notes.append(f"{place} {value}")
             return await self.effect(place, value, duration_s)
 
-        return await self.careless_step(name, change, place)
+        return await step(name, change, place)
 
     async def _change_outside(self, _name, place, value):
         self.expose()
@@ -317,10 +369,7 @@ class Run:
 
     async def _two_calls(self, name, place, value, duration_s):
         async def twice(place, value):
-            if place in self.world.sent_twice:
-                self.world.stale_steps.add(name)
             await self.send(place, value, duration_s)
-            self.world.sent_twice.add(place)
             applied, _ = await self.send(place, value, duration_s)
             return applied
 
@@ -354,11 +403,71 @@ class Run:
         async def send_time(place):
             return (await self.send(place, self.reading("clock", place), duration_s))[0]
 
-        return await self.careless_step(name, send_time, place)
+        return await self.carelessly(place, step(name, send_time, place))
+
+    # -- sends outside steps
+
+    async def sending(self, place, work, parts=("",)):
+        """Await a send, and check that its answer stands once a finished step has followed it."""
+        world = self.world
+        if place not in world.answers:
+            for part in parts:
+                world.senders[place + part].append(self)
+        answer = self.answers[place] = await work
+        if world.answers.get(place, answer) != answer and not self.is_dead:
+            world.violations.append(f"{place} has got {world.answers[place]!r}, and then {answer!r}")
+        return answer
+
+    def quote(self, place, value, behaviour):
+        return self.agent.send_message(f"{place} {behaviour} {value}", MARKET)
 
     async def _call_outside(self, _name, place, value):
-        self.expose()
-        return (await self.send(place, value))[0]
+        return (await self.sending(place, self.send(place, value)))[0]
+
+    async def _failing_call(self, _name, place, value):
+        async def refusal():
+            try:
+                return await self.quote(place, value, "fails")
+            except (RefusedError, RemoteCallError) as error:
+                return repr(error)
+
+        await self.sending(place, refusal())
+        return value
+
+    async def _raced_calls(self, _name, place, value):
+        async def race():
+            tasks = [asyncio.ensure_future(self.quote(f"{place}.{one}", value, one)) for one in ("slow", "quick")]
+            try:
+                done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+                return [task.result() for task in tasks if task in done]
+            finally:
+                for task in tasks:
+                    task.cancel()
+
+        await self.sending(place, race(), (".slow", ".quick"))
+        return value
+
+    async def _timed_call(self, _name, place, value):
+        async def in_time():
+            with suppress(TimeoutError):
+                return await asyncio.wait_for(self.quote(place, value, "slow"), SLOW_S / 2)
+            return "too late"
+
+        await self.sending(place, in_time())
+        return value
+
+    async def _event(self, _name, place, value):
+        await self.sending(place, self.agent.publish_message(f"{place} {value}", NEWS))
+        self.world.posted.add(place)
+        return value
+
+    async def _reminder(self, _name, place, value):
+        async def remind():
+            await self.agent.runtime.remind(REMINDED, f"{place} {value}", in_s=0.01)
+
+        await self.sending(place, remind())
+        self.world.posted.add(place)
+        return value
 
     # -- other jobs
 
@@ -446,26 +555,26 @@ class Run:
                 continue
             await self.node(("sequence", body), f"{name}.1", f"{place}#{item}.1", value)
         if errors:
-            raise errors[-1]
+            raise ExceptionGroup("items have failed", errors)
         return value
 
-    async def _varying_loop(self, name, place, value, body):
-        """Its items come in another order each time, as those of a set may."""
-        self.expose()
-        for item in (0, 1) if self.visit(place) % 2 else (1, 0):
-            await self.node(body, f"{name}.0", f"{place}#{item}", value)
+    async def _varying_loop(self, name, place, value, later_items, body):
+        """A replay has other items, as from a query, or has them in another order, as from a set."""
+        for item in self.choose(place, (0, 1), later_items):
+            await self.carelessly(place, self.node(body, f"{name}.0", f"{place}#{item}", value))
         return value
 
     async def _varying_branch(self, name, place, value, first, later):
-        self.expose()
-        is_first = self.world.decided.get(place, self.visit(place) == 1)
-        if not self.is_dead:
-            self.world.branches[place] = is_first
-        return await self.node(first if is_first else later, f"{name}.{is_first}", f"{place}.{is_first}", value)
+        is_first = self.choose(place, True, False)
+        branch = first if is_first else later
+        return await self.carelessly(place, self.node(branch, f"{name}.{is_first}", f"{place}.{is_first}", value))
 
     async def _finally(self, name, place, value, body, last):
         try:
             return await self.node(body, f"{name}.0", f"{place}.0", value)
+        except Exception:
+            self.world.has_cleaned_up = True
+            raise
         finally:
             await self.node(last, f"{name}.1", f"{place}.1", value)
 
@@ -483,7 +592,12 @@ class Clerk(RoutedAgent):
         if message == "job" and self.runtime not in world.dead:
             world.begin_attempt(self.runtime)
         program = world.program if message == "job" else NEIGHBOUR
-        value = await Run(world, self, ctx.message_id).node(("sequence", program), message, message, "start")
+        run = Run(world, self, ctx.message_id)
+        try:
+            value = await run.node(("sequence", program), message, message, "start")
+        except Exception:
+            run.has_failed = True
+            raise
         self.notes.append(f"{message} {value}")
         return value
 
@@ -517,6 +631,28 @@ class Ledger(RoutedAgent):
 
     async def load_state(self, state):
         self.lines = state["lines"]
+
+
+class Listener(Ledger):
+    @event
+    async def on_line(self, message: str, ctx: MessageContext) -> None:
+        self.lines.append(message)
+
+
+class Market(RoutedAgent):
+    def __init__(self):
+        super().__init__("Answers a repeated call differently, and at the other speed")
+
+    @rpc
+    async def on_line(self, message: str, ctx: MessageContext) -> str:
+        place, behaviour, _ = message.split(" ")
+        quotes = worlds[-1].quotes
+        quotes.append(place)
+        count = quotes.count(place)
+        if behaviour == "fails":
+            raise RefusedError(count)
+        await asyncio.sleep(SLOW_S if (behaviour == "slow") == (count % 2 == 1) else 0.002)
+        return f"{place} {count}"
 
 
 class Collector(RoutedAgent):

@@ -1,21 +1,23 @@
-"""A job that is disturbed ends as it would have otherwise, or has a warning. One that follows the guide has none.
+"""A job that is disturbed has the effects of an undisturbed run, or is blocked with a prefix of them.
 
-``undeserved_warnings`` and ``excuse_for`` have the exceptions. ``--hypothesis-show-statistics`` counts the excuses.
+One without varying values is not blocked, unless the rule of replay names it: see ``permitted_stops``. Work may be
+repeated if it was cut off, or if no finished step had followed it when the attempt failed: see ``Trial._repeats``.
+``excuse_for`` has the other exceptions, which ``--hypothesis-show-statistics`` counts.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextvars
-import re
+from collections import Counter
 from contextlib import nullcontext
 from dataclasses import dataclass, field
-from itertools import count
+from itertools import chain, count
 from typing import NamedTuple
 from unittest import mock
 
 import pytest
-from autogen_core import AgentId
+from autogen_core import AgentId, TypeSubscription
 from hypothesis import HealthCheck, Phase, event, example, given, note, settings
 from hypothesis import strategies as st
 
@@ -27,19 +29,32 @@ from tests.support.timeouts import DEADLINE_S
 from tests.twins.clock import run_in_virtual_time
 from tests.twins.records import MemoryRecordStore, RecordData
 from tests.unit.runtime.durable.steps import programs
-from tests.unit.runtime.durable.steps.programs import CALLEE, CHILD, COLLECTOR, World, patiently
+from tests.unit.runtime.durable.steps.programs import (
+    CALLEE,
+    CHILD,
+    COLLECTOR,
+    LISTENER,
+    NEWS,
+    REMINDED,
+    World,
+    patiently,
+)
 from tests.unit.runtime.wired import wired_cluster
-from zmqagents import JobFailedError, RemoteCallError, Retry
+from zmqagents import JobBlockedError, JobFailedError, RemoteCallError, Retry
 from zmqagents.runtime.dispatch import ordering
 from zmqagents.runtime.durable import introspection
 from zmqagents.runtime.durable.attempt.handler import AttemptHandler
 from zmqagents.runtime.durable.replay import control
+from zmqagents.runtime.durable.replay.comparison import Comparison
+from zmqagents.runtime.durable.replay.effects import Effects
 from zmqagents.runtime.serialization.state import decode_state
 
 CLERK = AgentId("clerk", "1")
 RETRY = Retry(attempts=99, on=(programs.RefusedError, programs.RefundedError), backoff_s=0.002, max_backoff_s=0.002)
 OUTAGE_S = 0.02
+POLL_S = 0.5
 SUSPENSION = ("sleep", programs.LONG_S)
+STEP = ("step", 0)
 TWO_CALLS = ("two calls", 0.004)
 FAULTS = ["kill", "kill", "handover", "restart", "outage", "lost answer"]
 
@@ -56,7 +71,6 @@ class Conditions(NamedTuple):
     drain_s: float = 30
     store_delay_s: float = 0
     is_callee_apart: bool = False
-    ends_at_a_warning: bool = True
 
 
 conditions = st.builds(
@@ -69,7 +83,6 @@ conditions = st.builds(
     drain_s=st.sampled_from([30, 0.002]),
     store_delay_s=st.sampled_from([0, 0.001]),
     is_callee_apart=st.booleans(),
-    ends_at_a_warning=st.just(True),
 )
 
 
@@ -77,11 +90,20 @@ conditions = st.builds(
 class Ending:
     world: World
     warnings: tuple = ()
+    difference: str | None = None
+    """Why the job is blocked."""
     outcome: dict = field(default_factory=dict)
-    """What must not depend on the conditions."""
+    """By subject, the effects. Each is a line that begins with its place."""
+    repeats: Counter = field(default_factory=Counter)
+    """By place: how many further effects it may have."""
     violations: list = field(default_factory=list)
     result: str = ""
     was_cut_off_while_exposed: bool = False
+
+    @property
+    def is_stuck(self):
+        """A job that is suspended beside ``asyncio.sleep`` only gets a warning, and may never end."""
+        return bool(self.difference or self.warnings)
 
 
 class ReportingStore(MemoryRecordStore):
@@ -189,7 +211,9 @@ class Trial:
     async def run(self):
         world = self.world
         apart = [programs.Ledger] if self.conditions.is_callee_apart else []
-        world.caller = await self.cluster.host(programs.Collector, *apart, state=MemoryRecordStore(self.data))
+        others = programs.Collector, programs.Listener, programs.Market
+        world.caller = await self.cluster.host(*others, *apart, state=MemoryRecordStore(self.data))
+        await world.caller.add_subscription(TypeSubscription(NEWS.type, LISTENER.type))
         await self.start_host()
         collector = await world.caller.submit("start", COLLECTOR, job_id="collector")
         self.is_open_to_faults = True
@@ -207,37 +231,70 @@ class Trial:
         world, ending = self.world, Ending(self.world)
         result = asyncio.ensure_future(result_of(job))
         world.tasks.append(result)
-        while not result.done() and not (ending.warnings and self.conditions.ends_at_a_warning):  # it may never end
-            await asyncio.wait([result], timeout=0.5)
-            ending.warnings = (await patiently(job.status)).warnings
+        await self._until_end(job, result, ending)
         self.is_open_to_faults = False
         await asyncio.gather(*self.disturbances)
         if self.neighbour is not None:
             await (neighbour := await self.neighbour).result()
             ending.violations += [f"the neighbour has a warning: {one}" for one in (await neighbour.status()).warnings]
-        if not result.done():
-            return ending
-        ending.result = result.result()
+        if ending.is_stuck:  # a new host replays it, and may get further
+            await self._until_end(job, result, ending)
+        ending.result = result.result() if result.done() else ""
         ending.was_cut_off_while_exposed = any(host in self.cut_off for host in world.exposed_hosts)
         async for child in world.caller.jobs(CHILD):  # after an outage, any of them may still be waiting for a retry
             await child.result()
+        await self._until_delivered(patience_s=POLL_S if ending.is_stuck else 30)
         await collector.signal("end")
         state = self._stored(CLERK)
         lines = {
-            "result": [result.result()],
+            "result": [ending.result] if result.done() else [],
             "drawn": state.get("drawn", []),
             "notes": state.get("notes", []),
             "steps": [f"{place} {runs[-1].value}" for place, runs in world.executions.items()],
-            "children": self._stored(CHILD).get("lines", []),
+            "children": self._lines_of(CHILD),
             "signals": (await collector.result()).splitlines(),
-            "calls": self._stored(CALLEE).get("lines", []),
+            "calls": self._lines_of(CALLEE),
+            "quotes": world.quotes,
+            "events": self._lines_of(LISTENER),
+            "reminders": self._lines_of(REMINDED),
         }
+        ending.violations += self._violations(lines["drawn"], lines["notes"])
+        ending.repeats = self._repeats()
+        if ending.is_stuck:  # its last readings are those that it must not act on
+            for line in sorted(chain(*lines.values()), key=lambda line: not ending.repeats[place_of(line)]):
+                world.numbers.update(programs.READING.findall(line))
         ending.outcome = {
             subject: sorted(world.without_numbers(one) for one in found if not one.startswith("neighbour"))
             for subject, found in lines.items()
         }
-        ending.violations += self._violations(lines["drawn"], lines["notes"])
         return ending
+
+    async def _until_end(self, job, result, ending):
+        while True:
+            await asyncio.wait([result], timeout=POLL_S)
+            status = await patiently(job.status)
+            ending.warnings = status.warnings
+            ending.difference = status.difference if status.state == "queued" and status.due is None else None
+            if result.done() or ending.is_stuck:
+                return
+
+    async def _until_delivered(self, patience_s):
+        """Wait for the events and reminders, and a little longer for any repeats. The caller reports lost ones."""
+        for _ in range(int(patience_s / POLL_S) if self.world.posted else 0):
+            await asyncio.sleep(POLL_S)
+            if self.world.posted <= set(map(place_of, self._lines_of(LISTENER) + self._lines_of(REMINDED))):
+                return
+
+    def _repeats(self):
+        repeats = Counter()
+        for place, attempts in self.world.senders.items():
+            repeats[place] = sum(one.has_failed or one.agent.runtime in self.cut_off for one in attempts)
+        for place, runs in self.world.executions.items():  # another commit may have stored a cut-off step's change
+            repeats[place] = len(runs) - 1
+        return repeats
+
+    def _lines_of(self, agent):
+        return self._stored(agent).get("lines", [])
 
     def _stored(self, agent):
         row = self.data.rows.get(str(agent))
@@ -245,6 +302,7 @@ class Trial:
 
     def _violations(self, drawn, notes):
         world = self.world
+        yield from world.violations
         yield from (f"step {place} has run again after the handler had seen its outcome" for place in world.repeated)
         for place, runs in world.executions.items():
             if any(one.runtime not in self.cut_off for one in runs[:-1]):
@@ -257,53 +315,101 @@ class Trial:
             yield f"the neighbour has left the notes {of_neighbour}"
 
 
+def place_of(line):
+    return line.partition(" ")[0]
+
+
 async def result_of(job):
-    try:
-        return await patiently(job.result)
-    except (RemoteCallError, JobFailedError, RuntimeError) as error:
-        return repr(error)
+    while True:
+        try:
+            return await patiently(job.result)
+        except JobBlockedError:  # another replay may get further
+            await asyncio.sleep(POLL_S)
+        except (RemoteCallError, JobFailedError, RuntimeError) as error:
+            return repr(error)
 
 
-def run(program, conditions, decided=()):
+def run(program, conditions, decided=None):
     async def in_cluster():
         async with wired_cluster() as cluster:
             return await Trial(cluster, programs.worlds[-1], conditions).run()
 
-    programs.worlds[:] = [World(program, decided=dict(decided))]
+    programs.worlds[:] = [World(program, decided)]
     with nullcontext() if conditions.suspends else mock.patch.object(AttemptHandler, "suspend", return_value=False):
         return run_in_virtual_time(in_cluster())
 
 
-def excuse_for(ending, program, conditions):
-    """Why this job may end otherwise although it has no warning; None if it may not."""
-    has_faults, text = bool(conditions.faults), repr(program)
-    if "may have compensated" in ending.result and has_faults and "finally" in text:
-        return "a job that may have compensated for an outage waits for an operator"
-    if "would also commit this attempt's changes" in ending.result and "change " in text:
-        return "a step with commit=True has refused to commit a careless change"
+def excuse_for(ending, program):
+    """Why this job may have other effects; None if it may not."""
+    if "would also commit this attempt's changes" in ending.result and "change " in repr(program):
+        return "a step with commit=True has refused to commit another change"
     if ending.was_cut_off_while_exposed:
-        return "the journal has no trace of careless code after its last entry"
+        return "careless code was cut off before the journal had its outcome"
     return None
 
 
-def undeserved_warnings(ending):
-    """The node "two calls" ignores the advice to make one call per step. Its rerun may get a warning for that."""
+def permitted_stops(ending):
+    """Words of the differences that may block a job without varying values."""
+    if ending.world.has_cleaned_up:  # a retry can't tell a ``finally`` block from a compensation
+        yield from ("may have compensated", "followed a failure, and may have undone")
 
-    def is_deserved(warning):
-        found = re.match(r"step '(?:[^']+/)?([^'/]+)' runs again after it repeated a message", warning)
-        return found and found[1] in ending.world.stale_steps
 
-    return [warning for warning in ending.warnings if not is_deserved(warning)]
+def deviations(ending, undisturbed):
+    """The effects that a run has too often, and those that it lacks although the handler has got past them."""
+    for subject, expected in undisturbed.outcome.items():
+        found = ending.outcome[subject]
+        extra = list((Counter(found) - Counter(expected)).elements())
+        for place, times in Counter(map(place_of, extra)).items():
+            if times > ending.repeats[place]:
+                yield f"{subject}: {place} is too often in {found}, and not in {expected}"
+        for line in Counter(expected) - Counter(found):
+            if is_due(ending, subject, place_of(line)):
+                yield f"{subject}: {line!r} is not in {found}"
+
+
+def is_due(ending, subject, place):
+    if subject == "quotes":  # a call that loses its race may never arrive
+        return False
+    if not ending.is_stuck:
+        return True
+    # A replay goes on while it holds a new event back. Changes of the state outside steps may be rolled back.
+    is_passed = place in ending.world.observed and subject not in ("events", "notes")
+    return is_passed and place not in map(place_of, ending.outcome[subject])
 
 
 def assert_undisturbed(ending, program, conditions):
-    assert not ending.violations
-    if excuse := excuse_for(ending, program, conditions):
+    """Assert that the run has the effects of an undisturbed one, or a prefix of them if it is blocked."""
+    assert not ending.violations, ending.violations
+    if excuse := excuse_for(ending, program):
         event(excuse)
         return
-    undisturbed = run(program, Conditions(conditions.is_exclusive, ends_at_a_warning=False), ending.world.branches)
-    assert not undisturbed.violations
-    assert ending.outcome == undisturbed.outcome
+    world, found = ending.world, []
+    # A blocked job has acted on the values of an earlier attempt.
+    ways = [*world.earlier_branches, world.branches] if ending.is_stuck else [world.branches]
+    for branches in (way for number, way in enumerate(ways) if way not in ways[:number]):
+        undisturbed = run(program, Conditions(conditions.is_exclusive), branches)
+        assert not undisturbed.violations
+        assert not undisturbed.is_stuck
+        found.append(list(deviations(ending, undisturbed)))
+        if not found[-1]:
+            break
+    assert not (closest := min(found, key=len)), (closest, ending.difference)
+
+
+def check_careful(program, conditions):
+    ending = run(program, conditions)
+    assert not ending.warnings
+    if ending.difference:
+        assert any(words in ending.difference for words in permitted_stops(ending)), ending.difference
+    assert_undisturbed(ending, program, conditions)
+    return ending
+
+
+def check_careless(program, conditions):
+    ending = run(program, conditions)
+    assert not ending.warnings or repr(("asyncio timer", False)) in repr(program)
+    assert_undisturbed(ending, program, conditions)
+    return ending
 
 
 @pytest.fixture(autouse=True)
@@ -314,7 +420,6 @@ def _no_pauses(monkeypatch):
     monkeypatch.setattr(introspection, "SCAN_S", control.SUSPEND_AFTER_S / 2)
 
 
-# A program that compensates and is retried uses up all its attempts, so 600 examples can take over nine CPU minutes.
 SEARCH_S = (40 if effort.thorough else 10) * DEADLINE_S
 searching = settings(
     max_examples=600 if effort.thorough else reduced(35, to=10),
@@ -349,25 +454,27 @@ searching = settings(
     [("batch", (0, 1), [("child",)], [SUSPENSION, ("step", 0.004)])],
     Conditions(is_exclusive=True, faults=((6, "outage"), (19, "outage")), neighbour_at=1, suspends=True, drain_s=0.002),
 )
-def test_job_that_follows_the_guide_ends_as_if_undisturbed_and_has_no_warning(program, conditions):
-    note(f"{program=}, {conditions=}")
-    ending = run(program, conditions._replace(ends_at_a_warning=False))
-    assert not undeserved_warnings(ending)
-    assert_undisturbed(ending, program, conditions)
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(SEARCH_S)
-@searching
-@given(programs.careless_programs, conditions)
 @example([("change in step", 0), SUSPENSION], Conditions(is_exclusive=True, suspends=True))
 @example([("change in step", 0)], Conditions(is_exclusive=False, faults=((5, "outage"),)))
 @example(
     [("change in step", 0.045)],
     Conditions(is_exclusive=False, faults=((12, "outage"),), neighbour_at=7, always_replay=True),
 )
+@example([("call outside",), SUSPENSION], Conditions(is_exclusive=True, suspends=True))
+@example([("batch", (1,), [("child",)], [("child",)])], Conditions(is_exclusive=True))
+@example([("concurrent calls", 0.004)], Conditions(is_exclusive=True, faults=((5, "kill"),), is_callee_apart=True))
+@example([("each", ("change in step", 0.045))], Conditions(is_exclusive=False, always_replay=True))
+def test_job_without_varying_values_ends_as_if_undisturbed(program, conditions):
+    note(f"{program=}, {conditions=}")
+    event("it is blocked", check_careful(program, conditions).is_stuck)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(SEARCH_S)
+@searching
+@given(programs.careless_programs, conditions)
 @example([("change outside",), SUSPENSION], Conditions(is_exclusive=False, suspends=True))
-@example([("varying loop", ("step", 0))], Conditions(is_exclusive=False, always_replay=True))
+@example([("varying loop", (1, 0), STEP)], Conditions(is_exclusive=False, always_replay=True))
 @example(
     [
         ("loop", ("refused draw",)),
@@ -380,15 +487,38 @@ def test_job_that_follows_the_guide_ends_as_if_undisturbed_and_has_no_warning(pr
     [("gather", [("flaky",), ("each", ("nested", [("signal",), ("draw",), ("step", 0.004)]))])],
     Conditions(is_exclusive=False, faults=((15, "handover"),), neighbour_at=10, drain_s=0.002, store_delay_s=0.001),
 )
-@example([("call outside",), SUSPENSION], Conditions(is_exclusive=True, suspends=True))
 @example([("finally outside", SUSPENSION, ("change outside",))], Conditions(is_exclusive=False, suspends=True))
-def test_careless_job_ends_as_if_undisturbed_or_has_a_warning(program, conditions):
+@example(
+    [("gather", [("varying branch", ("call outside",), STEP), SUSPENSION])],
+    Conditions(is_exclusive=True, suspends=True),
+)
+def test_careless_job_ends_as_if_undisturbed_or_is_blocked_with_a_prefix_of_the_effects(program, conditions):
     note(f"{program=}, {conditions=}")
-    ending = run(program, conditions)
-    if ending.warnings:
-        event("it has a warning")
-    else:
-        assert_undisturbed(ending, program, conditions)
+    event("it is blocked", check_careless(program, conditions).is_stuck)
+
+
+async def accept(*_, **__):
+    return True
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "replacement", "check", "node"),
+    [
+        (Comparison, "is_catching_up", lambda *_: False, check_careless, ("varying branch", STEP, STEP)),
+        (Comparison, "_has_same_arguments", accept, check_careless, ("read outside", "clock", STEP)),
+        (Comparison, "_has_same_arguments", accept, check_careless, ("varying loop", (1, 2), STEP)),
+        (Effects, "store", lambda _: None, check_careful, ("call outside",)),
+        (Effects, "store", lambda _: None, check_careful, ("reminder",)),
+        (Effects, "store", lambda _: None, check_careful, ("raced calls",)),
+    ],
+    ids=["gate", "arguments", "items", "call", "reminder", "race"],
+)
+def test_property_fails_without_a_part_of_the_rule(monkeypatch, owner, name, replacement, check, node):
+    program, conditions = [node, SUSPENSION, STEP], Conditions(is_exclusive=True, suspends=True)
+    check(program, conditions)
+    monkeypatch.setattr(owner, name, replacement)
+    with pytest.raises(AssertionError):
+        check(program, conditions)
 
 
 def kills(program, conditions, end, start=1):
@@ -399,7 +529,7 @@ def kills(program, conditions, end, start=1):
 @pytest.mark.parametrize("is_exclusive", [False, True])
 def test_step_commits_with_its_state_wherever_the_host_is_killed(is_exclusive):
     for ending in kills([("gather", [("draw",), ("draw",)])], Conditions(is_exclusive, store_delay_s=0.001), 10):
-        assert (ending.outcome["drawn"], ending.violations, ending.warnings) == (["job.0.0", "job.0.1"], [], ())
+        assert (ending.outcome["drawn"], ending.violations, ending.is_stuck) == (["job.0.0", "job.0.1"], [], False)
 
 
 @pytest.mark.parametrize(
@@ -407,27 +537,24 @@ def test_step_commits_with_its_state_wherever_the_host_is_killed(is_exclusive):
 )
 def test_effect_without_an_id_happens_once_wherever_the_host_is_killed(node, subject):
     for ending in kills([node], Conditions(is_exclusive=False, is_callee_apart=True), 7):
-        assert (ending.outcome[subject].count("job.0 start"), ending.warnings) == (1, ())
+        assert (ending.outcome[subject].count("job.0 start"), ending.is_stuck) == (1, False)
 
 
 @pytest.mark.parametrize(("node", "calls"), [(TWO_CALLS, 2), (("each", TWO_CALLS), 4), (("nested", [TWO_CALLS]), 2)])
-def test_step_that_is_killed_after_repeating_a_message_gets_a_warning_and_applies_each_call_once(node, calls):
-    patient = Conditions(is_exclusive=False, is_callee_apart=True, ends_at_a_warning=False)
-    endings = list(kills([node], patient, 12))
-    assert any(ending.warnings for ending in endings)
-    for ending in endings:
-        assert not undeserved_warnings(ending)
-        assert len(ending.outcome["calls"]) == calls
-        assert_undisturbed(ending, [node], patient)
+def test_step_that_is_killed_after_repeating_a_message_applies_each_call_once(node, calls):
+    apart = Conditions(is_exclusive=False, is_callee_apart=True)
+    for ending in kills([node], apart, 12):
+        assert (len(ending.outcome["calls"]), ending.is_stuck) == (calls, False)
+        assert_undisturbed(ending, [node], apart)
 
 
 def test_last_change_is_made_once_if_a_neighbour_commits_and_the_host_is_killed():
     beside = Conditions(is_exclusive=False, neighbour_at=5, suspends=True, store_delay_s=0.001)
     for ending in kills([("timeout", 0.004)], beside, 20, start=12):
-        assert ending.warnings or ending.outcome["notes"] == ["job start"]
+        assert (ending.outcome["notes"], ending.is_stuck) == (["job start"], False)
 
 
-def test_change_of_a_step_that_an_outage_loses_while_the_job_waits_gets_a_warning():
+def test_change_of_a_step_outlasts_an_outage_while_the_job_waits():
     faulty = Conditions(is_exclusive=False, faults=((7, "outage"),), neighbour_at=3, suspends=True, store_delay_s=0.001)
     ending = run([("change in step", 0), SUSPENSION], faulty)
-    assert ending.warnings or "job.0 start" in ending.outcome["notes"]
+    assert (ending.outcome["notes"], ending.is_stuck) == (["job start", "job.0 start"], False)

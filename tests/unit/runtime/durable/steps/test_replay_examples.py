@@ -51,7 +51,7 @@ async def test_integer_that_is_replayed_as_a_float_is_the_same_message(host):
     assert not (await host.job(ACTOR, "order").status()).warnings
 
 
-async def test_change_that_a_suspension_commits_from_a_finally_block_gets_a_warning(host):
+async def test_change_of_a_finally_block_is_undone_at_a_suspension(host):
     async def order(agent):
         try:
             await wait_for_signal("go")
@@ -59,8 +59,11 @@ async def test_change_that_a_suspension_commits_from_a_finally_block_gets_a_warn
             agent.notes.append("closed")
 
     job = await host.submit(script(order), ACTOR)
-    [warning] = (await reach(job, "waiting")).warnings
-    assert "'notes' of the agent's state was changed while the handler was cancelled" in warning
+    await reach(job, "waiting")
+    assert await host.agent_save_state(ACTOR) == {"notes": []}
+    await job.signal("go")
+    await job.result()
+    assert await host.agent_save_state(ACTOR) == {"notes": ["closed"]}
 
 
 async def test_outage_before_a_suspension_is_not_taken_for_a_timer(host, data, monkeypatch):
@@ -78,12 +81,14 @@ async def test_outage_before_a_suspension_is_not_taken_for_a_timer(host, data, m
     assert not (await reach(job, "waiting")).warnings
 
 
-async def test_warning_of_a_timer_names_the_job_that_is_awaited(host):
+async def test_difference_of_a_timeout_names_the_job_that_is_awaited(host):
     async def parent(agent):
         await asyncio.wait_for(wait_for_job(await agent.runtime.submit(script(idle), ACTOR, job_id="child")), 3_600)
 
-    [warning] = (await reach(await host.submit(script(parent), ACTOR), "waiting")).warnings
-    assert "suspended at job 'child' of actor/1 under" in warning
+    job = await host.submit(script(parent), ACTOR)
+    while (status := await job.status()).difference is None:  # noqa: ASYNC110 - as a user would
+        await asyncio.sleep(0.005)
+    assert "job 'child' of actor/1 is under a timeout" in status.difference
 
 
 async def test_step_that_is_undone_loses_no_change_of_a_call_while_save_state_waits(start_host):

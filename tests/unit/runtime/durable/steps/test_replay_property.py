@@ -1,4 +1,4 @@
-"""A wait, crash or handover never changes a decision that a job has acted on, whatever the workflow."""
+"""A wait, crash or handover never blocks a workflow, nor changes a decision that it has acted on."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from tests.support import effort
 from tests.support.clusters import within
 from tests.support.internals import lifecycle_of
+from tests.support.mistakes import messages_named
 from tests.twins.clock import run_in_virtual_time
 from tests.twins.records import MemoryRecordStore, RecordData
 from tests.unit.runtime.durable.steps.workflows import Helper, Interpreter, World, workflows, worlds
@@ -105,12 +106,16 @@ def assert_consistent(world):
 @example([("race", [SLOW, QUICK]), QUICK, WAIT], {}, 0)
 @example([("each", QUICK), QUICK, WAIT], {}, 0)
 def test_replay_takes_the_branches_that_were_acted_on_and_repeats_only_steps_that_were_cut_off(
-    monkeypatch, workflow, faults, store_delay_s
+    monkeypatch, caplog, workflow, faults, store_delay_s
 ):
+    caplog.clear()
     monkeypatch.setattr(ordering, "PAUSE_S", 0)
     monkeypatch.setattr(ordering, "STAGGER_S", 0)
     note(f"{workflow=}, {faults=}, {store_delay_s=}")
-    world = run_in_virtual_time(run(workflow, faults, store_delay_s))
+    try:
+        world = run_in_virtual_time(run(workflow, faults, store_delay_s))
+    finally:  # also if a later replay got further, and to explain a timeout
+        assert not messages_named(caplog, "job-blocked")
     assert_consistent(world)
     assert world.state == {"started": 1}
     if "crash" not in faults.values():
