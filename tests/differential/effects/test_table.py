@@ -83,13 +83,13 @@ def stated_repeats(run, way):
         return [1]
     if run.disturbance == "overtaken" and SENDERS[run.sender].acts_in_step and way.endswith("event"):
         return [1]  # reference/delivery.md, "Messages from a tool"
-    if way in ("submit", "signal", "event", "durable_event"):  # steps.md, rule 1
+    if way in ("submit", "signal", "event", "durable_event"):  # reference/delivery.md, "Messages from a tool"
         return []
     if run.sender.startswith("bare"):  # "Put calls and reminders into steps too"
         return run.acts
     if begins_anew(run):  # reference/delivery.md, "Messages from a tool"
         return [1]
-    if way in ("call", "sent_turn") and SENDERS[run.sender].acts_in_step:  # steps.md, rule 2
+    if way in ("call", "sent_turn") and SENDERS[run.sender].acts_in_step:  # reference/steps.md, "Calls in steps"
         return []
     return run.cut_off  # reference/delivery.md, "Messages from a tool"
 

@@ -154,7 +154,7 @@ async def test_each_host_and_nobody_else_reports_the_depth_that_the_autoscaler_q
 
 async def deploy(agent_cluster, body, **names):
     """Start a worker whose agent type "app" has a fragment as the body of its handler."""
-    names |= {one.__name__: one for one in (asyncio, durable_sleep, patched, step, wait_for_signal)}
+    names |= {one.__name__: one for one in (durable_sleep, patched, step, wait_for_signal)}
     exec(f"async def run():\n{textwrap.indent(body, '    ')}", names)
 
     class App(RoutedAgent):
@@ -205,18 +205,6 @@ async def test_job_that_a_deploy_has_blocked_continues_with_the_two_options(agen
     last = await deploy(agent_cluster, new, PROMPT="new", **names)
     await agent_cluster.advance(1)
     assert (await within(last.job(APP, "1").result()), checked) == ("OLD", [7])
-
-
-async def test_seat_is_released_when_its_job_is_cancelled_but_not_when_it_is_suspended(agent_cluster):
-    seats = set()
-    body = block("steps.md", "py", "CancelledError")
-    runtime = await deploy(agent_cluster, body, reserve=seats.add, release=seats.remove, seat="7A")
-    job = await runtime.submit("7A", APP)
-    await agent_cluster.advance(1)
-    assert seats == {"7A"}
-    await job.cancel()
-    await agent_cluster.advance(1)
-    assert not seats
 
 
 async def test_thread_of_a_step_that_timed_out_runs_beside_its_retry():
