@@ -85,7 +85,7 @@ def stated_repeats(run, way):
         return [1]  # reference/delivery.md, "Messages from a tool"
     if way in ("submit", "signal", "event", "durable_event"):  # reference/delivery.md, "Messages from a tool"
         return []
-    if run.sender.startswith("bare"):  # "Put calls and reminders into steps too"
+    if run.sender.startswith("bare"):  # reference/steps.md, "Calls, events and reminders"
         return run.acts
     if begins_anew(run):  # reference/delivery.md, "Messages from a tool"
         return [1]
