@@ -464,6 +464,12 @@ searching = settings(
 @example([("batch", (1,), [("child",)], [("child",)])], Conditions(is_exclusive=True))
 @example([("concurrent calls", 0.004)], Conditions(is_exclusive=True, faults=((5, "kill"),), is_callee_apart=True))
 @example([("each", ("change in step", 0.045))], Conditions(is_exclusive=False, always_replay=True))
+@example(
+    [("gather", [("call outside",), ("step", 0.004)]), SUSPENSION],
+    Conditions(
+        is_exclusive=True, neighbour_at=6, suspends=True, always_replay=True, store_delay_s=0.001, is_callee_apart=True
+    ),
+)
 def test_job_without_varying_values_ends_as_if_undisturbed(program, conditions):
     note(f"{program=}, {conditions=}")
     event("it is blocked", check_careful(program, conditions).is_stuck)
