@@ -203,7 +203,7 @@ async def test_replay_repeats_an_update_only_outside_a_step_and_then_warns(worke
     await chat.update(title="Mine")
     await turn.retry()
     await turn.result()
-    has_warned = "an update of a conversation" in str((await turn.status()).warnings)
+    has_warned = "the update of Conversation(" in str((await turn.status()).warnings)
     assert ((await chat.labels()).title, has_warned) == (("Mine", False) if is_step else ("Tea", True))
 
 

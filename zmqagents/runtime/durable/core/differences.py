@@ -8,6 +8,7 @@ from zmqagents._text import abridged
 from zmqagents.runtime.durable.core.message import Difference
 
 MAX_SUBJECT_CHARS = 200  # so that a job's error also has the remedy
+_NOTHING_TO_KEEP = "There is no outcome to keep"
 _VARYING = "Read whatever can vary in a step"
 
 
@@ -54,7 +55,7 @@ class DifferenceKind(Enum):
         if self not in (DifferenceKind.OTHER, DifferenceKind.UNREADABLE):
             subject = abridged(subject, MAX_SUBJECT_CHARS)
         text = self.value.format(subject) + (f" ({site})" if site else "")
-        return Difference(self.name.lower(), text if self.can_keep else f"{text}. There is no outcome to keep")
+        return Difference(self.name.lower(), text if self.can_keep else f"{text}. {_NOTHING_TO_KEEP}")
 
     @property
     def can_keep(self) -> bool:
@@ -64,3 +65,9 @@ class DifferenceKind(Enum):
     def is_kind_of(self, difference: Difference | None) -> bool:
         """Return whether a stored difference has this kind."""
         return difference is not None and difference.kind == self.name.lower()
+
+
+def ways_on(text: str) -> str:
+    """Return how to continue a job whose difference has this text."""
+    keep = "" if text.endswith(_NOTHING_TO_KEEP) else 'resume(changed="keep") or '
+    return f'Deploy code that matches, or use {keep}resume(changed="run")'

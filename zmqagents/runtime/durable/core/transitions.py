@@ -39,6 +39,7 @@ from zmqagents._text import abridged
 from zmqagents.errors import StateVersionError
 from zmqagents.protocol.wire.ids import NodeId
 from zmqagents.runtime.dispatch.failures import Action, Cause, History, RetryLimits, decide
+from zmqagents.runtime.durable.core.differences import ways_on
 from zmqagents.runtime.durable.core.message import (
     DAY_MS,
     INTERRUPTED,
@@ -64,7 +65,6 @@ MAX_PARENT_RECHECK_MS = 3_600_000
 DEAD_LETTER_RETENTION_MS = 30 * DAY_MS
 CLEANUP_FAILED = "its clean-up failed: "  # the start of such a job's error
 CANCELLED_LATE = "it was cancelled after its last step had finished, so nothing was cleaned up"
-WAYS_ON = 'Deploy code that matches, or use resume(changed="keep") or resume(changed="run")'
 _OUTAGES = (Cause.OUTAGE, Cause.LOST_PEER)
 
 
@@ -436,7 +436,8 @@ class Stopped(JobEvent, frozen=True):
         since_ms = now_ms if earlier is None or is_new else earlier.since_ms
         difference = replace(self.difference, since_ms=since_ms)
         job = replace(message, difference=difference, changed="")
-        reason = f"{abridged(difference.text, MAX_ERROR_CHARS - len(WAYS_ON) - 20)}. {WAYS_ON}"
+        advice = ways_on(difference.text)
+        reason = f"{abridged(difference.text, MAX_ERROR_CHARS - len(advice) - 20)}. {advice}"
         if self.is_turn:
             log = LogLine("turn-replay-differs", "%s has failed: %s", (job.label, reason), is_error=True)
             return Transition(_dead_lettered(job, reason, now_ms), log=log)

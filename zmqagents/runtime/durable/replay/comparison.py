@@ -180,7 +180,7 @@ class Comparison:
         self._control.check_running()
         return missed if self.is_catching_up(scope) else None
 
-    async def catch_up(self, scope: Scope, action: str) -> None:
+    async def catch_up(self, scope: Scope, action: str, *, is_step: bool = False) -> None:
         """Hold new work back until the replay has caught up, and stop the job if it won't.
 
         ``action`` describes the work, as in "step 'ship' would run".
@@ -190,7 +190,14 @@ class Comparison:
         if unreached is None or control.replaced_step:
             return
         if (missed := await self.until_caught_up(scope)) is not None:
-            await control.settle(*self._path_differs(action, missed))
+            if is_step and control.changed == "keep" and (renaming := unreached.last_renaming()):
+                stored, taker = renaming  # the outcome may just as well be this step's
+                text = f"step {taker!r} has got the outcome of {label_of(stored)}, and {action} too"
+                await control.settle(DifferenceKind.ADDED, text)
+            kind, text = self._path_differs(action, missed)
+            if is_step and missed.effect == "call":
+                text += ' (if the step now makes that call, resume with changed="keep")'
+            await control.settle(kind, text)
             unreached.waive()
         if control.difference is not None:
             await control.halt()

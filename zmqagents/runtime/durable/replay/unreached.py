@@ -172,6 +172,10 @@ class Unreached:
         _, name = self._unconfirmed.get(stored.index, (stored, ""))
         return name
 
+    def last_renaming(self) -> tuple[Entry, str] | None:
+        """Return the latest entry that ``confirm`` has yet to store as renamed, with its new step's name."""
+        return next(reversed(self._unconfirmed.values()), None)
+
     def confirm(self) -> None:
         """Store the renamings, since the replay has got past them without asking for the old names."""
         for stored, name in self._unconfirmed.values():

@@ -126,10 +126,15 @@ def _zone_converters(value: Any, digester: Digester) -> Iterator[Callable[[Any],
     times = [one for one in inner if type(one) is dt.datetime and one.tzinfo and type(one.tzinfo) is not ZoneInfo]
     if not times:
         return
-    yield lambda one: _in_zone(dt.timezone(one.utcoffset()), one) if type(one) is dt.datetime and one.tzinfo else one
+    yield _at_fixed_offset
     for zone in map(ZoneInfo, sorted(available_timezones())):
         if any(_in_zone(zone, one) is not one for one in times[:_MIN_GUESSES]):
             yield partial(_in_zone, zone)
+
+
+def _at_fixed_offset(value: Any) -> Any:
+    offset = value.utcoffset() if type(value) is dt.datetime else None
+    return value if offset is None else _in_zone(dt.timezone(offset), value)
 
 
 def _in_zone(zone: dt.tzinfo, value: Any) -> Any:

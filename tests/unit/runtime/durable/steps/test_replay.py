@@ -161,18 +161,18 @@ async def test_failed_attempt_releases_what_it_raised_and_what_nothing_followed(
     assert result == repr(["ConnectionError('a 1')", "fallback 1", "b 2", "c 2"])
 
 
-@pytest.mark.parametrize(("chains", "result"), [(True, "ship 2"), (False, None)])
-async def test_failure_that_a_step_followed_is_released_only_if_it_is_raised_from(host, chains, result):
+async def test_failure_that_a_step_followed_stands_unless_it_is_raised(host):
     async def saga(_):
         try:
             return await step("ship", flaky, "ship")
-        except ConnectionError as error:
+        except ConnectionError:
             await step("log", paid, "log")
-            raise ValueError("not shipped") from error if chains else None
+            raise ValueError("not shipped") from None
 
     job = await host.submit(script(saga), ACTOR, retry=AGAIN)
-    assert (await asyncio.gather(job.result(), return_exceptions=True) == [repr(result)]) is chains
-    assert (calls["ship"], calls["log"]) == (2 if chains else 1, 1)
+    with pytest.raises(ValueError, match="not shipped"):
+        await job.result()
+    assert (calls["ship"], calls["log"]) == (1, 1)
 
 
 async def test_failures_of_a_fan_out_are_released_although_their_siblings_have_finished(host):

@@ -177,19 +177,19 @@ def raise_group(errors):
 
 
 def raise_from(errors):
-    raise ConnectionError("items have failed") from errors[0]
+    raise ConnectionError("items have failed") from ExceptionGroup("items", errors)
 
 
 def raise_another(_errors):
     raise ConnectionError("items have failed")
 
 
-@pytest.mark.parametrize(("exception_of", "attempts"), [(raise_group, 2), (raise_from, 3)])
-async def test_batch_retries_the_items_whose_failures_it_raises(host, exception_of, attempts):
+@pytest.mark.parametrize("exception_of", [raise_group, raise_from])
+async def test_batch_retries_the_items_whose_failures_it_raises(host, exception_of):
     job = await host.submit(batch_that_raises(exception_of), ACTOR, retry=AGAIN)
     await job.result()
     status = await job.status()
-    assert ([calls[str(item)] for item in range(4)], status.attempts, status.warnings) == ([1, 2, 1, 2], attempts, ())
+    assert ([calls[str(item)] for item in range(4)], status.attempts, status.warnings) == ([1, 2, 1, 2], 2, ())
 
 
 async def test_batch_whose_retries_are_futile_says_so_and_can_be_rerun(caller):
@@ -246,6 +246,8 @@ async def test_new_outcome_of_a_released_step_waits_for_nothing_that_followed_th
     monkeypatch.setattr(order, "PAUSE_S", 3_600)
     monkeypatch.setattr(order, "MAX_PAUSE_S", 3_600)
     job = await host.submit(script(cashier), ACTOR, retry=Retry(backoff_s=0))
+    assert "step 'alert' may have compensated for the failure of step 'pay'" in await why_blocked(job)
+    await job.resume(changed="run")
     assert await within(job.result()) == "'paid 1'"
 
 

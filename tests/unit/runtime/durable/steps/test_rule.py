@@ -529,7 +529,48 @@ async def saga_after_gather(_):
         raise outcome
 
 
-@pytest.mark.parametrize("handler", [saga, saga_in_a_group, saga_after_gather])
+async def saga_with_a_cause(_):
+    try:
+        await step("ship", flaky, "ship")
+    except ConnectionError as error:
+        await step("refund", paid, "refund")
+        raise RuntimeError("the order has failed") from error
+
+
+async def saga_with_a_later_cause(_):
+    [outcome] = await asyncio.gather(step("ship", flaky, "ship"), return_exceptions=True)
+    await step("refund", paid, "refund")
+    raise RuntimeError("the order has failed") from outcome
+
+
+@pytest.mark.parametrize("slots", [1, 2])
+async def test_item_that_gets_the_slot_of_a_failed_one_is_no_compensation(host, slots):
+    async def throttled(_):
+        semaphore = asyncio.Semaphore(slots)
+
+        async def convert(number):
+            async with semaphore:
+                await step(f"item {number}", flaky, f"item {number}", number == 1)
+
+        await asyncio.gather(*map(convert, range(5)))
+
+    job = await host.submit(script(throttled), ACTOR, retry=AGAIN)
+    await job.result()
+    assert [calls[f"item {number}"] for number in range(5)] == [1, 2, 1, 1, 1]
+
+
+async def test_keep_does_not_choose_between_two_new_steps_in_place_of_one(host):
+    job = await signalled(host, deploy(steps("charge"), steps("fraud", "pay")))
+    await why_blocked(job)
+    await job.resume(changed="keep")
+    assert "step 'fraud' has got the outcome of step 'charge', and step 'pay' would run" in await why_blocked(job)
+    assert 'changed="keep"' not in (await job.status()).last_error
+    assert ran() == {"charge": 1}
+
+
+@pytest.mark.parametrize(
+    "handler", [saga, saga_in_a_group, saga_after_gather, saga_with_a_cause, saga_with_a_later_cause]
+)
 async def test_retry_that_would_ship_a_refunded_order_is_blocked(host, handler):
     job = await host.submit(script(handler), ACTOR, retry=AGAIN)
     assert "step 'refund' may have compensated for the failure of step 'ship'" in await why_blocked(job)
