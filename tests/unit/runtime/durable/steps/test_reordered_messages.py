@@ -157,9 +157,10 @@ async def test_signals_in_another_order_are_sent_once(host):
         return [await wait_for_signal("note") for _ in range(3)]
 
     async def parent(_):
-        for letter in "ab" if calls["parent"] == 1 else "bac":
+        for letter in "ab" if calls["parent"] == 1 else "ba":
             await collector.signal("note", letter)
         await wait_for_signal("go")
+        await collector.signal("note", "c")
 
     collector = await host.submit(script(collect), SOLOIST)
     assert await warnings_of(await signalled(host, parent)) == ()
