@@ -21,10 +21,15 @@ def prepare_retry(journal: Journal, effects: Effects | None, error: BaseExceptio
     outermost = list(journal.entries.directly_in(()))
     repeated = [entry for entry in outermost if entry.effect and entry.index > anchor and not entry.reset_at]
     first_repeated = min((entry.index for entry in repeated), default=journal.length)
+    # What has followed a failed call or submit may come only after new work now, as behind a semaphore.
+    failed = [entry for entry in outermost if entry.kind == "note" and entry.outcome == "failed" and entry.reset_at]
+    last_reset = max((entry.reset_at for entry in failed), default=0)
+    first_failed = min((entry.index for entry in failed if entry.reset_at == last_reset), default=0)
     for entry in outermost:
         # A submit without an id, for example, can't be reached before the calls that have preceded it.
         is_free = entry.kind in ("job", "result") or (entry.index > first_repeated and not entry.effect)
-        if is_free and entry.index > anchor and not entry.is_optional:
+        follows_failure = first_failed < entry.index < last_reset
+        if ((is_free and entry.index > anchor) or follows_failure) and not entry.is_optional:
             entry.is_optional = True
             journal.amend(entry)
     if effects is None:

@@ -5,7 +5,8 @@ A replay must reach the finished steps, the waits, and what the handler has sent
 - An entry that followed a failure whose step runs again, since the handler may now take another branch. A job that has
   compensated for the failure has been stopped before that; see ``scopes.py``.
 - A finished sleep, and whatever the handler has cancelled, since they had no effect.
-- An entry that ``is_optional``: an added step, what a background task has sent, or what an operator has waived.
+- An entry that ``is_optional``: an added step, what a background task has sent, what has followed a failed call or
+  submit that is made again, or what an operator has waived.
 
 With one task, a new step shows at once that the replay has taken another path. With several, it may be one that was cut
 off, while a slower task is still on its way. So it waits for as long as the replay makes progress.

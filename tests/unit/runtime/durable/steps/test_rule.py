@@ -9,6 +9,7 @@ from dataclasses import dataclass, make_dataclass
 from unittest.mock import Mock
 
 import pytest
+from autogen_core import AgentId
 
 from tests.support.clusters import eventually
 from tests.unit.runtime.durable.steps.scripts import (
@@ -24,6 +25,7 @@ from tests.unit.runtime.durable.steps.scripts import (
     why_blocked,
 )
 from zmqagents import Retry, SerializationError, durable_sleep, patched, step, wait_for_signal
+from zmqagents.runtime.durable.replay.operations import JobOperations
 from zmqagents.runtime.durable.store.storage import Codec
 from zmqagents.testing import AgentCluster, ReplayWarning
 
@@ -557,6 +559,42 @@ async def test_item_that_gets_the_slot_of_a_failed_one_is_no_compensation(host, 
     job = await host.submit(script(throttled), ACTOR, retry=AGAIN)
     await job.result()
     assert [calls[f"item {number}"] for number in range(5)] == [1, 2, 1, 1, 1]
+
+
+@pytest.mark.parametrize("request_kind", ["call", "submit"])
+async def test_retry_reaches_the_items_that_have_followed_a_failed_request_later(host, monkeypatch, request_kind):
+    async def request(number):
+        if request_kind == "call":
+            await host.send_message(script(refuse_once), SOLOIST)
+        else:
+            await host.submit(script(idle), AgentId(SOLOIST.type, str(number)))
+
+    async def idle(_):
+        pass
+
+    async def refuse_once(_):
+        await flaky("request")
+
+    async def batch(_):
+        errors = []
+        for number in range(2):
+            try:
+                await request(number)
+                await step(f"item {number}", paid, f"item {number}")
+            except ConnectionError as error:
+                errors.append(error)
+        if errors:
+            raise ExceptionGroup("items have failed", errors)
+
+    submit = JobOperations._submit
+
+    async def submit_unless_first(*arguments):
+        await flaky("request")
+        await submit(*arguments)
+
+    monkeypatch.setattr(JobOperations, "_submit", submit_unless_first)
+    await (await host.submit(script(batch), ACTOR, retry=AGAIN)).result()
+    assert (calls["item 0"], calls["item 1"], calls["request"]) == (1, 1, 3)
 
 
 async def test_keep_does_not_choose_between_two_new_steps_in_place_of_one(host):
