@@ -8,7 +8,7 @@ from autogen_core import AgentId
 
 from tests.integration.conversations.plain import Connection, PlainAdapter, PlainAgent, echo
 from tests.support.clusters import endpoint_of, within
-from zmqagents import BlockingClient, ConfigError, JobCancelledError, JobConflictError, Retry
+from zmqagents import BlockingClient, ConfigError, JobCancelledError, JobConflictError, JobFailedError, Retry
 from zmqagents.conversations import (
     Conversation,
     File,
@@ -260,7 +260,7 @@ async def test_retry_replays_finished_steps_with_their_parts(hosted):
     assert [part.message.text async for part in turn.parts()] == ["a", "b"]
 
 
-async def test_only_the_step_with_an_unstorable_result_is_repeated(hosted):
+async def test_only_the_step_with_an_unstorable_result_is_repeated_and_only_for_an_operator(hosted):
     calls = []
 
     async def call(result):
@@ -272,8 +272,13 @@ async def test_only_the_step_with_an_unstorable_result_is_repeated(hosted):
             await turn.step("tool", lambda result=result: call(result))
         return str(1 / (len(calls) - 3))
 
-    await (await (await hosted(respond)).submit("go", retry=Retry(backoff_s=0.01))).result()
+    turn = await (await hosted(respond)).submit("go", retry=Retry(backoff_s=0.01))
+    with pytest.raises(JobFailedError, match="the finished tool #2 runs again: its result can't be stored"):
+        await turn.result()
+    assert calls == [int, asyncio.Lock, str]
 
+    await turn.resume(changed="run")
+    await turn.result()
     assert calls == [int, asyncio.Lock, str, asyncio.Lock]
 
 

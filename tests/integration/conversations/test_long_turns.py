@@ -135,7 +135,7 @@ def with_timeout(framework, agent, notebook=Notebook):
 @pytest.mark.parametrize("has_changes", [True, False])
 @pytest.mark.parametrize("replay", ["answer", "retry"])
 @pytest.mark.parametrize("framework", ["pydantic_ai", "openai_agents"])
-async def test_replay_warns_if_it_loses_the_notes_of_a_timed_out_tool(there, log, framework, replay, has_changes):
+async def test_replay_stops_if_it_loses_the_notes_of_a_timed_out_tool(there, log, framework, replay, has_changes):
     async def crawl(notebook):
         if has_changes:
             await note(notebook)
@@ -149,9 +149,15 @@ async def test_replay_warns_if_it_loses_the_notes_of_a_timed_out_tool(there, log
         asked = await chat.submit(plan("hi", [call("crawl")], [FILE]))
         [request] = (await asked.result()).requests
         assert not (await asked.status()).warnings
-        await (turn := await chat.answer({request.id: True})).result()
+        replaying = (turn := await chat.answer({request.id: True})).result()
     else:
-        await retried(turn := await chat.submit(plan("hi", [call("crawl")], [COUNT], fail=True)), log)
+        replaying = retried(turn := await chat.submit(plan("hi", [call("crawl")], [COUNT], fail=True)), log)
+    if has_changes:
+        with pytest.raises(JobError, match="a replay has lost what tool crawl"):
+            await replaying
+        await turn.resume(changed="keep")
+        replaying = turn.result()
+    await replaying
     warnings = (await turn.status()).warnings
     assert ["crawl" in text and "before it raised or timed out" in text for text in warnings] == [True] * has_changes
 
