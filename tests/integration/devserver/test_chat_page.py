@@ -295,7 +295,7 @@ async def test_warning_is_on_the_page_and_in_the_terminal_but_not_in_the_api(pro
     await developer.page.get_by_role("link", name="cart").click()
     await expect(developer.page.locator(".job footer")).to_contain_text("waiting")
     (await project.http.post(f"{url}/signals/go", json=True)).raise_for_status()
-    warning = "beside an asyncio.sleep"
+    warning = "beside an asyncio timer"
     await expect(developer.page.locator(".warning")).to_contain_text(warning)
     await project.printed(warning)
     for path in (f"{url}/events", url, "/agents/cart/default/jobs"):

@@ -183,7 +183,7 @@ async def test_mock_that_is_not_reset_is_not_blamed_on_the_crash(monkeypatch):
 
 @single_run
 async def test_warning_of_a_job_is_passed_on():
-    with pytest.warns(ReplayWarning, match="beside an asyncio.sleep"):
+    with pytest.warns(ReplayWarning, match="beside an asyncio timer"):
         await crash_test(setup, scenario_of(zoo.right_heartbeat_beside_a_sleep), only=FIRST_EFFECT)
 
 
