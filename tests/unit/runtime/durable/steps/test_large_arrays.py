@@ -74,6 +74,8 @@ async def test_replay_accepts_the_digests_of_lists(host, monkeypatch):
 
     with monkeypatch.context() as earlier_release:
         earlier_release.setattr(digester, "_MAX_LISTED_ITEMS", PICTURE.size)
+        both = digests.Arguments._digests  # that release stored no sparse digest
+        earlier_release.setattr(digests.Arguments, "_digests", lambda *args, **kwargs: (both(*args, **kwargs)[0], b""))
         job = await host.submit(script(film), ACTOR)
         await reach(job, "waiting")
     await job.signal("go")
