@@ -5,7 +5,7 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from itertools import compress
 from pathlib import Path
@@ -150,20 +150,20 @@ class SqliteStore(Engine):
         if thread is not None:
             await thread.stop(self._file.close)
 
-    async def _query[T](self, work: Callable[[SqliteTables], T]) -> T:
-        return await self._in_thread(partial(self._file.read, partial(self._on_tables, work)))
+    def _query[T](self, work: Callable[[SqliteTables], T]) -> Awaitable[T]:
+        return self._in_thread(partial(self._file.read, partial(self._on_tables, work)))
 
-    async def _write[T](self, work: Callable[[SqliteTables], T], *, durable: bool, grows: bool = True) -> T:
+    def _write[T](self, work: Callable[[SqliteTables], T], *, durable: bool, grows: bool = True) -> Awaitable[T]:
         write = partial(self._file.write, partial(self._on_tables, work), durable=durable, needs_space=grows)
-        return await self._in_thread(write)
+        return self._in_thread(write)
 
     def _on_tables[T](self, work: Callable[[SqliteTables], T], db: sqlite3.Connection) -> T:
         return work(SqliteTables(db, self.clock.now_us()))
 
-    async def _in_thread[T](self, function: Callable[[], T]) -> T:
+    def _in_thread[T](self, function: Callable[[], T]) -> Awaitable[T]:
         if self._thread is None:
             raise StoreError("the store is not open")
-        return await self._thread.run(function)
+        return self._thread.run(function)
 
 
 def _prepare_reading(db: sqlite3.Connection) -> None:

@@ -23,21 +23,18 @@ class SqliteThread:
         self._thread = threading.Thread(target=self._serve, name=name, daemon=True)
         self._thread.start()
 
-    async def run[T](self, function: Callable[[], T]) -> T:
-        """Return or raise what the function does. Cancellation doesn't interrupt a function that has started."""
-        return await self._enqueue(function)
-
-    async def stop(self, cleanup: Callable[[], None]) -> None:
-        """Run ``cleanup`` and end the thread. That also happens if this is cancelled."""
-        done = self._enqueue(cleanup)
-        self._calls.put(None)
-        await asyncio.shield(done)
-        self._thread.join()
-
-    def _enqueue[T](self, function: Callable[[], T]) -> asyncio.Future[T]:
+    def run[T](self, function: Callable[[], T]) -> asyncio.Future[T]:
+        """Return a future of the function's outcome. Cancelling it doesn't interrupt a function that has started."""
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self._calls.put((function, future))
         return future
+
+    async def stop(self, cleanup: Callable[[], None]) -> None:
+        """Run ``cleanup`` and end the thread. That also happens if this is cancelled."""
+        done = self.run(cleanup)
+        self._calls.put(None)
+        await asyncio.shield(done)
+        self._thread.join()
 
     def _serve(self) -> None:
         while self._execute(self._calls.get()):  # no variable here holds the last result while the thread waits
