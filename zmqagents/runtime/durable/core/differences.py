@@ -27,6 +27,7 @@ class DifferenceKind(Enum):
     MESSAGE = f"{{}} has another message than when it was sent. {_VARYING}, such as the time or a random id"
     PATH = f"{{}}. {_VARYING}. Guard a changed handler with patched(), or add a step with step.options(added=True)"
     ADDED = "{}. Use step.options(added=True)"
+    SHIFTED = "another step has got the outcome of {}, which would run again. Guard the new step or item with patched()"
     UNCERTAIN = "{} follows a step that has run again, and may be another item's. Put the item into its name"
     RESULT = "{}. Return plain data from a step, and convert it afterwards"
     RESPONSE = "the response to {} was too large to store, or is no message. Make the call in a step"
@@ -60,7 +61,7 @@ class DifferenceKind(Enum):
     @property
     def can_keep(self) -> bool:
         """Whether the journal has an outcome that could stand. If not, only ``changed="run"`` continues the job."""
-        return self.name not in ("ADDED", "RESPONSE", "UNREADABLE", "CALL", "EXPIRED")
+        return self.name not in ("ADDED", "SHIFTED", "RESPONSE", "UNREADABLE", "CALL", "EXPIRED")
 
     def is_kind_of(self, difference: Difference | None) -> bool:
         """Return whether a stored difference has this kind."""

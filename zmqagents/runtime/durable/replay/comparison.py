@@ -13,10 +13,12 @@ model calls that they come from.
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from zmqagents.errors import SerializationError
 from zmqagents.runtime.durable.core.differences import DifferenceKind
 from zmqagents.runtime.durable.core.endings import Interruption
-from zmqagents.runtime.durable.core.entries import UNDONE, Entry, label_of
+from zmqagents.runtime.durable.core.entries import UNDONE, Entry, Path, label_of
 from zmqagents.runtime.durable.core.handler_life import CANCELLED
 from zmqagents.runtime.durable.replay.control import AttemptView, Control
 from zmqagents.runtime.durable.replay.digests import Arguments
@@ -36,6 +38,8 @@ class Comparison:
         self._journal = journal
         self._control = control
         self._changes = changes
+        self._kept: dict[tuple[Path, str, bytes], tuple[Entry, Entry]] = {}
+        """The entries that this replay has kept despite other arguments, each with an earlier copy, by ``_key_of``."""
 
     # -- what is stored ----------------------------------------------------------------------------------------
 
@@ -47,6 +51,8 @@ class Comparison:
         if unreached is None:
             return stored
         is_compared = arguments is not None and policy.compares and not step_prefix.get()()
+        if is_compared and self._kept and (stored is None or stored.arguments != entry.arguments):
+            await self._check_not_shifted(entry)
         if stored is None:
             if is_compared and entry.attributes and arguments is not None:
                 await self._has_same_objects(scope, entry, None, arguments)
@@ -69,10 +75,22 @@ class Comparison:
         kind = DifferenceKind.RECORDED if stored.is_marker else DifferenceKind.ARGUMENTS
         if await self._control.settle(kind, label_of(entry)) == "run":
             return False
+        self._kept[_key_of(stored)] = stored, replace(stored)
         # Later replays tell concurrent steps apart by the present digests.
         stored.arguments, stored.closure, stored.attributes = entry.arguments, entry.closure, entry.attributes
         self.keep(stored)
         return True
+
+    async def _check_not_shifted(self, entry: Entry) -> None:
+        """Take an operator's "keep" back if it has given this step's outcome to another, such as an inserted item."""
+        if _key_of(entry) not in self._kept or self._control.phase in CANCELLED:
+            return
+        for stored, before in self._kept.values():
+            stored.arguments, stored.closure, stored.attributes = before.arguments, before.closure, before.attributes
+            stored.is_kept = False
+            self._journal.amend(stored)
+        own, _ = self._kept[_key_of(entry)]
+        await self._control.settle(DifferenceKind.SHIFTED, label_of(own))
 
     async def _has_same_objects(self, scope: Scope, entry: Entry, stored: Entry | None, arguments: Arguments) -> bool:
         other = scope.identities.other_object(entry, stored, arguments.objects)
@@ -190,10 +208,8 @@ class Comparison:
         if unreached is None or control.replaced_step:
             return
         if (missed := await self.until_caught_up(scope)) is not None:
-            if is_step and control.changed == "keep" and (renaming := unreached.last_renaming()):
-                stored, taker = renaming  # the outcome may just as well be this step's
-                text = f"step {taker!r} has got the outcome of {label_of(stored)}, and {action} too"
-                await control.settle(DifferenceKind.ADDED, text)
+            if is_step and control.changed == "keep" and (doubt := _doubt_of_renaming(unreached, action)):
+                await control.settle(DifferenceKind.ADDED, doubt)  # the outcome may just as well be this step's
             kind, text = self._path_differs(action, missed)
             if is_step and missed.effect == "call":
                 text += ' (if the step now makes that call, resume with changed="keep")'
@@ -210,9 +226,14 @@ class Comparison:
     def missed_at_end(self, scope: Scope, action: str) -> bool:
         """Make the job halt if a step's function or the handler has ended too early. Returns whether it has."""
         missed = scope.unreached.first if scope.unreached is not None and self.is_catching_up(scope) else None
-        if missed is None or self._control.decision:
+        if missed is None or scope.unreached is None:
             return False
-        self._control.note_difference(*self._path_differs(action, missed))
+        if not self._control.decision:
+            self._control.note_difference(*self._path_differs(action, missed))
+        elif self._control.decision == "keep" and (doubt := _doubt_of_renaming(scope.unreached, action)):
+            self._control.note_difference(DifferenceKind.ADDED, doubt)  # the step may begin another branch
+        else:
+            return False
         return True
 
     def _path_differs(self, action: str, missed: Entry) -> tuple[DifferenceKind, str]:
@@ -224,3 +245,16 @@ class Comparison:
         text = f"{action}, but the replay has not reached {label_of(missed)}"
         patch = next((note for note in self._control.unasked_patches.values() if note.index < missed.index), None)
         return DifferenceKind.PATH, text if patch is None else f"{text}, which follows {label_of(patch)}"
+
+
+def _key_of(step: Entry) -> tuple[Path, str, bytes]:
+    """Return a step's enclosing steps, name and arguments."""
+    return step.path[:-1], step.path[-1][0], step.arguments
+
+
+def _doubt_of_renaming(unreached: Unreached, action: str) -> str:
+    """Describe a new step that has got a stored outcome, although the replay then didn't catch up; else return ""."""
+    if (renaming := unreached.last_renaming()) is None:
+        return ""
+    stored, taker = renaming
+    return f"step {taker!r} has got the outcome of {label_of(stored)}, and {action}"

@@ -2,41 +2,14 @@
 
 from __future__ import annotations
 
-import sys
 from collections import Counter
 from collections.abc import Iterator
-from typing import Any
 
 from msgspec import Struct
-from pydantic import BaseModel
 
 from zmqagents.runtime.durable.core.entries import EffectKind, Ending, Entry
-from zmqagents.runtime.durable.replay.digester import PLAIN
+from zmqagents.runtime.durable.replay.deferred_copies import DeferredCopy
 from zmqagents.runtime.durable.store.journal_records import StepOutput
-
-
-def flat_copy(value: Any) -> tuple[Any, int] | None:
-    """Return a copy and the size of a scalar, or of a dataclass or model of scalars. Return None for anything else.
-
-    Most messages are flat. A job that never stores its effects is thus spared hashing and serializing them.
-    """
-    cls = type(value)
-    if cls in PLAIN:
-        return value, sys.getsizeof(value)
-    is_model = BaseModel in cls.__mro__
-    if not cls.__dictoffset__ or not (is_model or "__dataclass_fields__" in cls.__dict__):
-        return None
-    fields = value.__dict__.values()
-    if not PLAIN.issuperset(map(type, fields)) or (is_model and value.__pydantic_extra__):
-        return None
-    if is_model:
-        copy = value.__copy__()
-    elif cls.__base__ is object and "__slots__" not in cls.__dict__:
-        copy = object.__new__(cls)
-        copy.__dict__.update(value.__dict__)
-    else:  # it may have slots too
-        return None
-    return copy, sum(map(sys.getsizeof, fields))
 
 
 class Effect(Struct, eq=False):
@@ -51,7 +24,7 @@ class Effect(Struct, eq=False):
     """Whether the handler's own task makes it."""
     handled: BaseException | None
     """The exception that the handler was handling when it began, if any."""
-    message: Any = None
+    message: DeferredCopy | None = None
     message_id: bytes = b""
     is_awaited: bool = False
     """Whether another task makes it, and the handler has awaited that task to its end."""
@@ -60,8 +33,7 @@ class Effect(Struct, eq=False):
     """When the handler has cancelled it. Any other counts as having ended when it is stored."""
     output: StepOutput | None = None
     """The response and its parts; None for an event, if they can't be stored, or while ``response`` has them."""
-    response: tuple[Any, int] | None = None
-    """The response's ``flat_copy``, if it has one."""
+    response: DeferredCopy | None = None
     error: BaseException | None = None
     entry: Entry | None = None
 

@@ -18,7 +18,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextvars import Context, ContextVar, copy_context
 from functools import cached_property, partial
 from typing import Any, Protocol, TypeAlias
@@ -33,8 +33,9 @@ from zmqagents.runtime.durable.core.entries import EffectKind, Entry, label_of
 from zmqagents.runtime.durable.core.handler_life import CANCEL_DELIVERED, CANCEL_PENDING
 from zmqagents.runtime.durable.core.message import Payload, encode
 from zmqagents.runtime.durable.introspection import is_awaited
+from zmqagents.runtime.durable.replay.deferred_copies import defer_copy
 from zmqagents.runtime.durable.replay.digests import KnownDigests, digest_of_message, digest_of_value
-from zmqagents.runtime.durable.replay.effect_records import Effect, Records, flat_copy
+from zmqagents.runtime.durable.replay.effect_records import Effect, Records
 from zmqagents.runtime.durable.replay.identities import CLAIM_S
 from zmqagents.runtime.durable.replay.outcomes import raised_from
 from zmqagents.runtime.durable.replay.snapshots import snapshot
@@ -45,7 +46,7 @@ from zmqagents.runtime.serialization.failures import is_failure
 
 MAX_EFFECTS = 100_000  # of one job; a replay stops at a call beyond them, and sends an event again
 MAX_HELD_BYTES = 64 << 20  # of the responses since the journal's last entry; a replay stops at one beyond them
-MAX_UNHASHED_BYTES = 1 << 20  # up to which a job without a journal holds copies of its messages
+MAX_DEFERRED_BYTES = 4 << 20  # beyond them, a job without a journal hashes its messages and serializes responses
 
 skipped_events: ContextVar[int] = ContextVar("zmqagents_skipped_events", default=0)
 """How many recorded events equal the one being published. Its token must not be one of theirs."""
@@ -82,7 +83,6 @@ class Effects:
         self._now_ms = now_ms
         self.held: list[Effect] = []
         self._held_bytes = 0
-        """Stands in for the journal's until the job has a step."""
         self._stored: list[Effect] = []
         """The calls that this attempt has stored, while a failure could still reset them."""
         self.in_flight = 0
@@ -136,12 +136,12 @@ class Effects:
         steps = self._attempt.steps
         seen = -1 if steps is None else steps.control.order.seen
         effect = Effect(kind, name, b"", seen, asyncio.current_task() is self._attempt.running.task, sys.exception())
-        flat = flat_copy(message) if steps is None else None
-        if flat is None or self._held_bytes + flat[1] > MAX_UNHASHED_BYTES:
+        copy = defer_copy(message) if steps is None and self._held_bytes < MAX_DEFERRED_BYTES else None
+        if copy is None:
             effect.digest = self._digest_of(message)
         else:
-            effect.message = flat[0]
-            self._held_bytes += flat[1]
+            effect.message = copy
+            self._held_bytes += copy.size_bytes
         return effect
 
     @cached_property
@@ -314,12 +314,12 @@ class Effects:
         ):
             return
         if effect.kind != "event":
-            flat = flat_copy(response) if streamed is None else None
-            if flat is None or self._held_bytes + flat[1] > MAX_HELD_BYTES:
+            may_defer = steps is None and streamed is None and self._held_bytes < MAX_DEFERRED_BYTES
+            effect.response = defer_copy(response) if may_defer else None
+            if effect.response is None:
                 effect.output = self._output_of(response, streamed)
             else:
-                effect.response = flat
-                self._held_bytes += flat[1]
+                self._held_bytes += effect.response.size_bytes
         self.last_seen = max(self.last_seen, effect.seen)
         self.held.append(effect)
         if not effect.is_own and (task := asyncio.current_task()) is not None and is_awaited(task):
@@ -451,9 +451,10 @@ class Effects:
         held, self.held, self._held_bytes = self.held, [], 0
         for effect in held:
             effect.ended_ms = effect.ended_ms or now_ms
-            effect.digest = effect.digest or self._digest_of(effect.message)
+            if effect.message is not None:
+                effect.digest = self._digest_of(effect.message.build())
             if effect.response is not None:
-                effect.output = self._output_of(effect.response[0])
+                effect.output = self._output_of(effect.response.build())
                 self._held_bytes = 0
             count = len(journal.entries.names_in(()).get(("note", effect.name), ()))
             while journal.entries.find("note", ((effect.name, count),)) is not None:  # a redo leaves gaps
@@ -490,8 +491,12 @@ class Effects:
             return b""
         return body
 
+    def errors(self) -> Iterator[BaseException]:
+        """Yield the exceptions of the effects that no step has followed."""
+        return (effect.error for effect in self.held if effect.error is not None)
+
     def undoing_call(self, error: BaseException, anchor: int, *, is_own_error: bool) -> tuple[str, bool]:
-        """Return the name of a call that has followed the failure, and whether a retry repeats an earlier one.
+        """Return the name of a call that has followed the failure, and whether a retry repeats a successful one.
 
         ``anchor`` is the index of the last finished step or wait, which has made the calls before it final.
         ``is_own_error`` means that no step has raised the error, so the handler may have done so in place of another.
@@ -506,4 +511,4 @@ class Effects:
             causes.append(error.__context__)
         later = [effect for effect in calls if any(effect.handled is cause for cause in causes)]
         applied = (effect.name for effect in later if getattr(effect.error, "executed", None) is not False)
-        return next(applied, ""), len(later) < len(calls)
+        return next(applied, ""), any(effect.outcome == "done" and effect not in later for effect in calls)

@@ -53,6 +53,7 @@ class Unreached:
 
     def __init__(self, journal: Journal, scope: Path) -> None:
         self._journal = journal
+        self._scope = scope
         entries = sorted(journal.entries.directly_in(scope), key=lambda entry: entry.index)
         self._reruns = _Reruns(entries)
         self._depth = len(scope) + 1
@@ -85,9 +86,8 @@ class Unreached:
             self._unclaimed.difference_update((entry.index, entry.replaces))
         self._missing.pop((entry.kind, entry.path), None)
         self._quiet_s = 0
-        if (
-            entry.is_optional and entry.index in self._waived
-        ):  # only what the changed code skips is optional from now on
+        # Only what the changed code skips is optional from now on.
+        if entry.is_optional and entry.index in self._waived:
             self._waived.remove(entry.index)
             entry.is_optional = False
             self._journal.amend(entry)
@@ -157,10 +157,16 @@ class Unreached:
 
     def at_position_of(self, step: Entry) -> Entry | None:
         """Return the unreached step, call or event that began where this new step begins, preferably an equal one."""
+        # An added step, which may have run since, takes up no position.
+        steps = (entry for entry in self._journal.entries.directly_in(self._scope) if entry.kind == "step")
+        added = {entry.index: entry.seen for entry in steps if entry.is_optional and entry.seen}
+        positions = [step.seen]
+        while positions[-1][-1] in added:
+            positions.append(added.pop(positions[-1][-1]))
         beside = [
             entry
             for entry in self._missing.values()
-            if entry.seen == step.seen and entry.has_ended and (entry.kind == "step" or entry.effect)
+            if entry.seen in positions and entry.has_ended and (entry.kind == "step" or entry.effect)
         ]
         return next((entry for entry in beside if entry.arguments == step.arguments), next(iter(beside), None))
 

@@ -238,7 +238,8 @@ async def test_call_beyond_a_limit_blocks_only_a_replay(host, monkeypatch, limit
         await call(agent, "second")
         await wait_for_signal("go")
 
-    monkeypatch.setattr(effects, limit, {"MAX_HELD_BYTES": 120, "MAX_EFFECTS": 1}[limit])
+    monkeypatch.setattr(effects, "MAX_DEFERRED_BYTES", 0)
+    monkeypatch.setattr(effects, limit, {"MAX_HELD_BYTES": 15, "MAX_EFFECTS": 1}[limit])
     job = await signalled(host, large)
     assert "the call to actor/callee" in await why_blocked(job)
     await job.resume(changed="run")
@@ -372,6 +373,19 @@ async def test_retry_after_a_refund_by_a_call_is_blocked(host):
         await step("charge", paid, "charge")
         try:
             await step("ship", flaky, "ship")
+        except ConnectionError:
+            await call(agent, "refund")
+            raise
+
+    assert "followed a failure" in await why_blocked(await host.submit(script(saga), ACTOR, retry=AGAIN))
+    assert calls["ship"] == 1
+
+
+async def test_retry_after_the_refund_of_a_failed_call_is_blocked(host):
+    async def saga(agent):
+        await step("charge", paid, "charge")
+        try:
+            await call(agent, "ship", failures=1)
         except ConnectionError:
             await call(agent, "refund")
             raise

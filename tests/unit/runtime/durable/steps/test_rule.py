@@ -24,7 +24,7 @@ from tests.unit.runtime.durable.steps.scripts import (
     signalled,
     why_blocked,
 )
-from zmqagents import Retry, SerializationError, durable_sleep, patched, step, wait_for_signal
+from zmqagents import Retry, SerializationError, durable_sleep, patched, step, wait_for_job, wait_for_signal
 from zmqagents.runtime.durable.replay.operations import JobOperations
 from zmqagents.runtime.durable.store.storage import Codec
 from zmqagents.testing import AgentCluster, ReplayWarning
@@ -495,6 +495,47 @@ async def test_keeping_an_added_step_stops_again_and_running_it_goes_on(host):
     assert await job.result() == repr(["x 1", "a 1"])
 
 
+async def test_step_that_is_renamed_after_an_added_one_keeps_its_result(host):
+    async def new(agent):
+        await added("fraud", paid, "fraud")
+        return await steps("pay")(agent)
+
+    job = await signalled(host, deploy(steps("charge"), new))
+    await why_blocked(job)
+    await job.resume(changed="keep")
+    assert (await job.result(), ran()) == ("['charge 1']", {"charge": 1, "fraud": 1, "last": 1})
+
+
+async def test_keep_does_not_skip_the_step_of_a_branch_that_ends_early(host):
+    async def order(_):
+        if calls["order"] > 1 and await added("fraud", paid, "fraud"):
+            return await step("reject", paid, "reject")
+        await step("charge", paid, "charge")
+        return await wait_for_signal("go")
+
+    job = await signalled(host, order)
+    await why_blocked(job)
+    await job.resume(changed="keep")
+    assert "step 'reject' has got the outcome of step 'charge', and the handler has returned" in await why_blocked(job)
+    await job.resume(changed="run")
+    assert await job.result() == "'reject 1'"
+
+
+async def test_keep_does_not_shift_the_results_of_a_loop_to_an_inserted_item(host):
+    def billing(names):
+        async def bill(_):
+            return [await step("bill", paid, name) for name in names]
+
+        return bill
+
+    job = await signalled(host, deploy(billing("abc"), billing("axbc"), billing("axbc"), billing("abc")))
+    await why_blocked(job)
+    await job.resume(changed="keep")
+    assert "another step has got the outcome of step 'bill#2'" in await why_blocked(job)
+    await job.resume()
+    assert await job.result() == repr(["a 1", "b 1", "c 1"])
+
+
 async def test_decision_does_not_cover_a_later_deploy(host):
     job = await signalled(host, deploy(asking("old"), asking("new"), asking("new"), asking("newer")))
     await why_blocked(job)
@@ -588,9 +629,9 @@ async def test_retry_reaches_the_items_that_have_followed_a_failed_request_later
 
     submit = JobOperations._submit
 
-    async def submit_unless_first(*arguments):
+    async def submit_unless_first(*arguments, **options):
         await flaky("request")
-        await submit(*arguments)
+        await submit(*arguments, **options)
 
     monkeypatch.setattr(JobOperations, "_submit", submit_unless_first)
     await (await host.submit(script(batch), ACTOR, retry=AGAIN)).result()
@@ -626,3 +667,94 @@ async def test_operator_lets_a_compensated_failure_stand_or_retries_it(host, cha
         await job.result()
     status = await job.status()
     assert (status.state, status.difference, calls["ship"], calls["refund"]) == (state, None, shipments, 1)
+
+
+REFUNDS = {
+    "step": lambda _: step("refund", flaky, "refund"),
+    "tasks": lambda _: asyncio.gather(step("refund", flaky, "refund")),
+    "call": lambda agent: agent.send_message(script(pay_back), SOLOIST),
+}
+
+
+async def pay_back(_):
+    await flaky("refund")
+
+
+def refunding(form):
+    async def order(agent):
+        try:
+            return await step("ship", flaky, "ship")
+        except ConnectionError:
+            await REFUNDS[form](agent)
+            return "refunded"
+
+    return order
+
+
+@pytest.mark.parametrize("form", REFUNDS)
+@pytest.mark.parametrize("by", ["retry", "resume", "step"])
+async def test_refund_that_has_failed_is_repeated_and_the_order_is_not_shipped(host, form, by):
+    order = refunding(form)
+    handler = (lambda agent: step.options(retry=AGAIN)("order", order, agent)) if by == "step" else order
+    job = await host.submit(script(handler), ACTOR, retry=AGAIN if by == "retry" else None)
+    if by == "resume":
+        await reach(job, "failed")
+        await job.resume()
+    assert (await job.result(), calls["ship"]) == ("'refunded'", 1)
+
+
+async def test_call_before_a_failure_that_stands_is_not_repeated(host):
+    async def charge(_):
+        await paid("charged")
+
+    async def order(agent):
+        await agent.send_message(script(charge), SOLOIST)
+        return await refunding("step")(agent)
+
+    job = await host.submit(script(order), ACTOR, retry=AGAIN)
+    assert (await job.result(), calls["charged"]) == ("'refunded'", 1)
+
+
+async def test_loop_of_fallbacks_tries_each_again(host):
+    async def asking(_):
+        for name in ("primary", "backup"):
+            try:
+                return await step(name, flaky, name)
+            except ConnectionError as error:
+                last = error
+        raise last
+
+    assert await (await host.submit(script(asking), ACTOR, retry=AGAIN)).result() == "'primary 2'"
+
+
+@pytest.mark.parametrize(("changed", "state", "shipments"), [("keep", "failed", 1), ("run", "succeeded", 2)])
+async def test_retry_of_a_step_that_would_ship_a_refunded_order_is_blocked(host, changed, state, shipments):
+    job = await host.submit(script(lambda agent: step.options(retry=AGAIN)("order", saga, agent)), ACTOR)
+    assert "step 'order/refund' may have compensated for the failure of step 'order'" in await why_blocked(job)
+    await job.resume()
+    await why_blocked(job)
+    await job.resume(changed=changed)
+    await reach(job, state)
+    assert (calls["ship"], calls["refund"]) == (shipments, 1)
+
+
+# -- children
+
+
+@pytest.mark.parametrize("failing", [0, 2])
+@pytest.mark.parametrize("by", ["retry", "resume"])
+async def test_retry_replaces_a_failed_child_before_it_reaches_the_others(host, failing, by):
+    async def item(agent):
+        await flaky(agent.id.key, int(agent.id.key == str(failing)))
+
+    async def fan_out(agent):
+        children = [await agent.runtime.submit(script(item), AgentId(SOLOIST.type, key)) for key in "012"]
+        await step("note", paid, "note")
+        await asyncio.gather(*map(wait_for_job, children))
+
+    job = await host.submit(script(fan_out), ACTOR, retry=AGAIN if by == "retry" else None)
+    if by == "resume":
+        await reach(job, "failed")
+        await job.resume()
+    await job.result()
+    assert [calls[name] for name in (*"012", "note")] == [1 + (number == failing) for number in range(4)]
