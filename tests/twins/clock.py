@@ -72,7 +72,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self._skipper = _SkippingSelector(self.clock)
         super().__init__(self._skipper)
         self._clock_resolution = 1e-9  # as on Linux; on Windows, asyncio would run timers up to 16 ms early
-        enqueue = SqliteThread._enqueue
+        enqueue = SqliteThread.run
 
         def enqueue_and_wait(thread, function):
             return self._skipper.wait_for_thread(enqueue(thread, function))
@@ -82,7 +82,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
         self._patches = ExitStack()
         self._patches.enter_context(mock.patch.object(environment, "current", self.clock))
-        self._patches.enter_context(mock.patch.object(SqliteThread, "_enqueue", enqueue_and_wait))
+        self._patches.enter_context(mock.patch.object(SqliteThread, "run", enqueue_and_wait))
         self._patches.enter_context(mock.patch.object(SqliteStore, "measure_clock", measure_clock))
 
     def time(self):
