@@ -715,6 +715,19 @@ async def test_call_before_a_failure_that_stands_is_not_repeated(host):
     assert (await job.result(), calls["charged"]) == ("'refunded'", 1)
 
 
+async def test_job_whose_fallback_keeps_failing_names_the_step_that_was_not_retried(host):
+    async def asking(_):
+        try:
+            return await step("primary", flaky, "primary")
+        except ConnectionError:
+            return await step("backup", flaky, "backup", 99)
+
+    job = await host.submit(script(asking), ACTOR, retry=AGAIN)
+    assert "No retry has run step 'primary' again" in (await reach(job, "failed")).last_error
+    await job.resume(rerun=["primary"])
+    assert await job.result() == "'primary 2'"
+
+
 async def test_loop_of_fallbacks_tries_each_again(host):
     async def asking(_):
         for name in ("primary", "backup"):
