@@ -68,15 +68,15 @@ def test_call_in_a_redirection_loop_pauses_and_starts_again(wiring: Wiring, call
     assert way.next(RETRY_S) == node_id(1)
 
 
-def test_pause_outlasts_the_frames_of_other_calls_but_not_a_change_of_hosts(wiring: Wiring, caller: Site) -> None:
+def test_call_that_other_frames_keep_waking_slows_down_in_a_redirection_loop(wiring: Wiring, caller: Site) -> None:
     [key] = keys_at(wiring.sites[node_id(1)])
-    way = way_from(caller, key)
-    for hop in range(MAX_HOPS):
-        way.next(1.0)
-        assert way.should_retry(node_id(1 + hop % 2), moved_to(2 - hop % 2), 1.0)
-    assert [way.next(1.0), way.next(1.01)] == [RouteWait(1.0 + RETRY_S)] * 2
-    wiring.join(3, ["worker"])
-    assert way.next(1.02) in map(node_id, (1, 2, 3))
+    way, sent_s = way_from(caller, key), []
+    for now_s in (milliseconds / 1_000 for milliseconds in range(2_000)):
+        if isinstance(target := way.next(now_s), bytes):
+            sent_s.append(now_s)
+            way.should_retry(target, moved_to(2 if target == node_id(1) else 1), now_s)
+    assert sent_s[MAX_HOPS] < 0.01
+    assert sum(now_s >= 1 for now_s in sent_s) <= MAX_HOPS / RETRY_S
 
 
 def test_node_that_refused_is_asked_again_after_a_while(wiring: Wiring, caller: Site) -> None:
