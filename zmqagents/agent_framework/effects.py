@@ -4,7 +4,8 @@ A hosted agent's session belongs to the attempt. Any other object, such as a too
 session, may have outlived the attempt or be shared with other turns. Its member is restored only if this attempt has
 found it as the recorded one did.
 
-A change that can't be stored or restored gives a warning in the replay. The step has finished, and doesn't run again.
+A change of data that can't be stored stops the replay. Any other that it can't restore, such as a new client, gives a
+warning. The step has finished, and doesn't run again.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from zmqagents.agent_framework.sessions import read_state, write_state
 from zmqagents.conversations.context import TurnContext
 from zmqagents.conversations.replay.changed_objects import current_changed_objects
 from zmqagents.conversations.replay.rows import ROW_REMEDY, is_lazy, is_mapped, row_of, without_committed
-from zmqagents.conversations.replay.values import MUTABLE_CONTAINERS, Packed, pack, refill, unpack
+from zmqagents.conversations.replay.values import MUTABLE_CONTAINERS, Packed, holds_only_data, pack, refill, unpack
 from zmqagents.conversations.turn import digest_of
 from zmqagents.conversations.upgrades.digests import all_digests
 from zmqagents.errors import SerializationError
@@ -110,6 +111,8 @@ class StepEffects:
         self._before: dict[str | None, dict[Any, Any]] = {}
         self._session_before: dict[Any, Any] = {}
         self._lost: list[str] = []
+        self._lost_data: dict[str, list[Any]] = {}
+        """For each text in ``_lost`` that is about data, its container's label and the member's name and digest."""
         self._changed_objects = current_changed_objects()
         for label in containers.keys() - self._attempt.initial.keys():
             self._attempt.initial[label] = {
@@ -129,6 +132,12 @@ class StepEffects:
         """Record that the step's change of ``what`` can't be stored."""
         self._lost.append(f"a replayed step's change of {what} is not made again: {error!s:.200}")
 
+    def _lose_member(self, label: str | None, name: Any, value: Any, error: Exception) -> None:
+        self.lose(f"session.state[{name!r}]" if label is None else f"{name!r} in {label}", error)
+        # A single object may be a client that consists of an address and a key.
+        if is_data(value) and holds_only_data(value):
+            self._lost_data[self._lost[-1]] = [label, name, label and self._initial(label, name)[0]]
+
     def dump(self) -> dict[str, Any]:
         """Return the changes since ``begin``."""
         changed, dropped = self._changes(None)
@@ -140,7 +149,7 @@ class StepEffects:
                 else:
                     _dump_session_member(record, str(name), value)
             except UNSTORABLE as error:
-                self.lose(f"session.state[{name!r}]", error)
+                self._lose_member(None, name, value, error)
         if self._turn.is_callee and (changed or dropped):
             record["found"] = {str(name): self._initial_in_session(name) for name in (*changed, *dropped)}
             record["in_place"] = [str(name) for name in changed if changed[name] is self._session_before.get(name)]
@@ -149,7 +158,7 @@ class StepEffects:
             self._dump_container(record, label)
         has_own_objects = any(not self._containers[label].is_shared for label in record.get("tokens", ()))
         self._turn.recording.scope().has_changes = bool(changed or dropped or has_own_objects)
-        return record | ({"lost": self._lost} if self._lost else {})
+        return record | ({"lost": self._lost, "lost_data": self._lost_data} if self._lost else {})
 
     def _dump_container(self, record: dict[str, Any], label: str) -> None:
         changed, dropped = self._changes(label)
@@ -159,14 +168,17 @@ class StepEffects:
             try:
                 value = [_dump_member(changed[name])] if name in changed else []
             except UNSTORABLE as error:
-                self.lose(f"{name!r} in {label}", error)
+                self._lose_member(label, name, changed[name], error)
                 continue
             record.setdefault("objects", []).append([label, name, self._initial(label, name)[0], value])
 
-    def replay(self, record: Mapping[str, Any]) -> None:
+    async def replay(self, record: Mapping[str, Any]) -> None:
         """Apply the changes that ``dump`` has recorded."""
         for text in record.get("lost", ()):
-            warn_of_tool_change("tool-change-lost", text)
+            if text in record.get("lost_data", ()) and self._lacks_change(record, *record["lost_data"][text]):
+                await self._turn.recording.stop_for("tool-change-lost", text)
+            else:
+                warn_of_tool_change("tool-change-lost", text)
         changed = read_state(record.get("changed", {}))
         changed |= {name: unpack(data) for name, data in record.get("packed", {}).items()}
         state = dataclasses.replace(self._session, in_place=record.get("in_place", ()))
@@ -189,6 +201,15 @@ class StepEffects:
                 self._apply(label, container, name, checkpoints.load(value), record["order"])
             elif not has_survived and not container.is_shared:
                 _warn_of_other_value(name, label)
+
+    def _lacks_change(self, record: Mapping[str, Any], label: str | None, name: Any, initial: str | None) -> bool:
+        """Return whether a member is known to be as the step had found it. Another value may have the change."""
+        if label is None:
+            return True
+        container = self._containers.get(label)
+        if container is None or self._changed_objects.has_survived(record["tokens"][label], container.value):
+            return False
+        return initial in self._initial(label, name) and not is_mapped(container.value, name)
 
     def _initial_in_session(self, name: Any) -> str | None:
         _, digests = self._attempt.sessions[id(self._session.value)]
@@ -251,7 +272,7 @@ def _members_of(value: Any) -> Mapping[Any, Any]:
 
 def dump_record(record: dict[str, Any]) -> dict[str, Any]:
     """Add a typed copy of the members whose types a journal would lose, such as a nested ``Counter``."""
-    members = ((name, record.get(name)) for name in ("objects", "calls", "state", "workflows"))
+    members = ((name, record.get(name)) for name in ("objects", "calls", "state", "workflows", "lost_data"))
     typed = {name: value for name, value in members if not is_json([value]) and _fits_a_state(value)}
     return record | {"typed": encode_state(typed).decode()} if typed else record
 

@@ -141,7 +141,7 @@ async def _handler_step(
         raise errors[0]
     if has_run:
         return
-    effects.replay(record)
+    await effects.replay(record)
     if has_checkpoint and "state" in record:
         await executor.on_checkpoint_restore(checkpoints.load(record["state"]))
     for method, arguments in checkpoints.load(record["calls"]):

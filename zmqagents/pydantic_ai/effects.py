@@ -22,6 +22,7 @@ from pydantic_ai.messages import AgentStreamEvent
 
 from zmqagents._tasks import setting
 from zmqagents.conversations.replay.deps import DepsWatcher
+from zmqagents.conversations.replay.recording import Recording
 from zmqagents.conversations.replay.values import pack, unpack
 from zmqagents.pydantic_ai.compat import REPLAYED_MEMBERS, UNREPLAYABLE_MEMBERS, PendingMessage, publish
 
@@ -77,11 +78,12 @@ def observing(ctx: RunContext[Any], watcher: DepsWatcher) -> Iterator[RunEffects
         effects.obstacle = "it changes ctx.messages"
 
 
-async def replay(stored: dict[str, Any], ctx: RunContext[Any], watcher: DepsWatcher) -> None:
+async def replay(stored: dict[str, Any], ctx: RunContext[Any], watcher: DepsWatcher, recording: Recording) -> None:
     """Apply what ``RunEffects.stored`` has returned."""
     if "usage" in stored or "details" in stored:
         ctx.usage.incr(_usage_of(unpack(stored.get("usage")) or {}, stored.get("details", {})))
     watcher.apply(stored.get("changes", []))  # afterwards, so that a usage that is also in `deps` counts once
+    await watcher.stop_if_data_is_lost(recording)
     for name, arguments, options in stored.get("calls", ()):
         if name == "enqueue":
             queue: Any = ctx.pending_messages

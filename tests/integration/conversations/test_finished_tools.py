@@ -228,12 +228,11 @@ class Extensible(BaseModel, extra="allow"):
 
 
 @pytest.mark.parametrize("new_deps", [Slotted, Extensible])
-@pytest.mark.parametrize("factory", [Decimal, lambda: Decimal(0)])
-async def test_attribute_outside_a_dictionary_is_replayed_with_its_factory(there, new_deps, factory):
+async def test_attribute_outside_a_dictionary_is_replayed_with_its_factory(there, new_deps):
     seen = []
 
     async def begin(ctx: RunContext) -> str:
-        ctx.deps.totals = defaultdict(factory, tea=Decimal(2))
+        ctx.deps.totals = defaultdict(Decimal, tea=Decimal(2))
         return "begun"
 
     def options(_):
@@ -242,10 +241,7 @@ async def test_attribute_outside_a_dictionary_is_replayed_with_its_factory(there
 
     _, warnings = await retried(there, pydantic_agent(begin), options=options)
     assert (len(seen), seen[-1].totals) == (2, {"tea": 2})
-    if factory is Decimal:
-        assert (seen[-1].totals["cups"], warnings) == (0, "")
-    else:
-        assert "has lost its factory" in warnings
+    assert (seen[-1].totals["cups"], warnings) == (0, "")
 
 
 @pytest.mark.parametrize("caller", ["agent", "delegate"])

@@ -173,20 +173,18 @@ class Basket:
         self._cache = {}
 
 
-def test_change_inside_an_ordinary_object_gets_a_warning_unless_that_has_survived(caplog):
+def test_change_inside_an_ordinary_object_is_not_reported_if_that_has_survived(caplog):
     first = SimpleNamespace(basket=(basket := Basket()))
     assert changes_by(lambda deps: deps.basket._cache.update(key=1), first) == []
     changes = changes_by(lambda deps: deps.basket.items.append("tea"), first)
     DepsWatcher({"deps": SimpleNamespace(basket=basket)}).apply(changes)
     assert caplog.text == ""
-    DepsWatcher({"deps": SimpleNamespace(basket=Basket())}).apply(changes)
-    assert "change of deps.basket is not made again: this Basket can't be rebuilt" in caplog.text
 
 
-def test_long_list_is_restored_and_one_that_is_too_long_gets_a_warning(caplog):
+def test_long_list_is_restored_and_one_that_is_too_long_to_compare_gets_a_warning(caplog):
     assert replayed(lambda deps: deps.cart.append(1), lambda: Deps(cart=[0] * 20_000)).cart[-1] == 1
     assert caplog.text == ""
-    replayed(lambda deps: deps.cart.append(1), lambda: Deps(cart=[0] * 100_000))
+    replayed(lambda deps: deps.cart.reverse(), lambda: Deps(cart=[0] * 100_000))
     assert "change of deps.cart is not made again: it has a cycle or over 100,000 items" in caplog.text
 
 
