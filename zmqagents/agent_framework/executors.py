@@ -126,6 +126,7 @@ async def _handler_step(
             calls = log.dump()
         except UNSTORABLE as error:  # the workflow can't continue without its messages
             turn.decline(f"what it has sent can't be stored: {error}")
+            turn.recording.scope().has_lost_result = True
             return {}
         try:
             state = checkpoints.dump(await executor.on_checkpoint_save() if has_checkpoint else {})

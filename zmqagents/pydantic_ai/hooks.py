@@ -18,9 +18,11 @@ from pydantic_ai.toolsets import AbstractToolset, WrapperToolset
 
 from zmqagents._tasks import setting
 from zmqagents.conversations import TurnContext
-from zmqagents.pydantic_ai.outputs import hook_owners
+from zmqagents.pydantic_ai.losses import Losses
+from zmqagents.pydantic_ai.outputs import hook_owners, hook_owners_of_run
 
 _LOG_ENTRY = {"replay_tool_hooks": True}
+_SKIPPED_HOOKS = ("before_tool_execute", "after_tool_execute", "on_tool_execute_error")
 
 tool_step: ContextVar[Callable[..., Awaitable[Any]] | None] = ContextVar("zmqagents_pydantic_ai_step", default=None)
 """The function that runs a tool call as its step. It is set while the call's hooks run outside that step."""
@@ -44,6 +46,18 @@ class ToolHooks:
 
     def warnings(self, ctx: RunContext[Any], *hooks: str) -> list[str]:
         """Return the warnings for a replay that skips these hooks of the current tool call."""
+        owners = [] if self._option is False else hook_owners(ctx, hooks)
+        return [f"a replay has skipped the tool hooks of {', '.join(owners)}: {self._advice()}"] if owners else []
+
+    def watch_owners(self, losses: Losses) -> None:
+        """Make a replay of the current tool call stop if its hooks change their capability's instance for the run."""
+        if self.are_replayed or self._option is False:
+            return
+        for owner in hook_owners_of_run(losses.ctx, _SKIPPED_HOOKS):
+            skipped = f"a replay has skipped the tool hooks of {type(owner).__name__}"
+            losses.watch_state(owner, f"{skipped}, which had changed its attributes: {self._advice()}")
+
+    def _advice(self) -> str:
         advice = (
             "replay_tool_hooks=True applies neither to a turn that began without it, nor to a call within another tool"
             if self._option
@@ -54,8 +68,7 @@ class ToolHooks:
             advice = (
                 "a replay repeats only wrap_tool_execute, so move their code there, with a step for each of its effects"
             )
-        owners = [] if self._option is False else hook_owners(ctx, hooks)
-        return [f"a replay has skipped the tool hooks of {', '.join(owners)}: {advice}"] if owners else []
+        return advice
 
 
 class StepsBelowHooks(AbstractCapability[Any]):

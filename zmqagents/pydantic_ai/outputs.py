@@ -97,6 +97,12 @@ def hook_owners(ctx: RunContext[Any], hooks: Sequence[str]) -> list[str]:
     )
 
 
+def hook_owners_of_run(ctx: RunContext[Any], hooks: Sequence[str]) -> list[AbstractCapability[Any]]:
+    """Return the capabilities that have one of these hooks, and a ``for_run`` that makes an instance for each run."""
+    inner = map(_unwrapped, capabilities_of(ctx.root_capability))
+    return [one for one in inner if "for_run" in _own_hooks(one) and not _own_hooks(one).isdisjoint(hooks)]
+
+
 def state_owners(ctx: RunContext[Any]) -> set[str]:
     """Return the names of the classes of the run's capabilities that declare a ``CapabilityState``."""
     classes = {

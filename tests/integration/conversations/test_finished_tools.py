@@ -28,15 +28,17 @@ from pydantic import BaseModel
 from pydantic_ai import Agent, ModelResponse, RunContext, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
 
+from tests.integration.conversations.functions.clerks import difference_of, failing_once, submitted
 from tests.support.clusters import eventually
 from tests.support.timeouts import DEADLINE_S
-from zmqagents import Retry, step
-from zmqagents.conversations import Conversation, ask, host
+from zmqagents import JobError, JobFailedError, Retry, step
+from zmqagents.conversations import Conversation, ask, host, recorded
 from zmqagents.conversations.replay.recording import LOST_RESULT
 
 pytestmark = pytest.mark.integration
 
 RETRY = Retry(attempts=3, backoff_s=0.01)
+MODEL_INFO = {"vision": False, "function_calling": True, "json_output": False, "structured_output": False, "family": ""}
 
 
 def pydantic_agent(*tools, failures=1):
@@ -80,8 +82,7 @@ def agentchat_agent(tool):
             )
             return CreateResult(finish_reason="stop", content=content, usage=RequestUsage(1, 1), cached=False)
 
-    info = {"vision": False, "function_calling": True, "json_output": False, "structured_output": False, "family": ""}
-    client = Client([], model_info=info)
+    client = Client([], model_info=MODEL_INFO)
     return AssistantAgent("shop", client, tools=[tool], system_message=None, max_tool_iterations=2)
 
 
@@ -122,17 +123,43 @@ async def test_live_object_in_a_session_is_a_lost_change(there, refunds):
 
 
 @pytest.mark.parametrize("build", [pydantic_agent, framework_agent, agentchat_agent])
-async def test_result_that_is_too_large_is_replaced_in_a_retry(cluster, store, refunds, build):
+async def test_result_that_is_too_large_is_replaced_only_in_a_resumed_retry(cluster, store, refunds, build):
     async def refund() -> str:
         refunds.append(7)
         return "x" * 2**20
 
-    text, warnings = await retried(await cluster.host(state=store, max_message_bytes=2**20), build(refund))
-    assert (text, refunds) == (LOST_RESULT, [7])
-    assert "is replayed without its result" in warnings
+    runtime = await cluster.host(state=store, max_message_bytes=2**20)
+    await host(runtime, build(refund), name="shop", stream=False)
+    turn = await Conversation(runtime, "shop", "ann").submit("Refund", retry=RETRY)
+    with pytest.raises(JobFailedError, match="is replayed without its result"):
+        await turn.result()
+    await turn.resume(changed="keep")
+    assert ((await turn.result()).text, refunds) == (LOST_RESULT, [7])
 
 
-async def test_result_that_is_no_json_is_replaced_after_a_question(there, refunds, caplog):
+@pytest.mark.parametrize("is_read", [True, False])
+async def test_job_goes_on_without_a_large_result_only_if_a_stored_answer_has_used_it(cluster, store, is_read):
+    async def fetch() -> str:
+        return "x" * 2**20
+
+    async def handle():
+        agent = AssistantAgent("reader", client, tools=[fetch], reflect_on_tool_use=is_read)
+        text = (await recorded("read", agent.run, task="Read")).messages[-1].content
+        fail()
+        return text
+
+    call = CreateResult(
+        finish_reason="stop", content=[FunctionCall("1", "{}", "fetch")], usage=RequestUsage(1, 1), cached=False
+    )
+    client, fail = ReplayChatCompletionClient([call, "A summary"], model_info=MODEL_INFO), failing_once()
+    job = await submitted(await cluster.host(state=store, max_message_bytes=2**20), handle)
+    if is_read:
+        assert await job.result() == "A summary"
+    else:
+        assert "is replayed without its result" in await difference_of(job)
+
+
+async def test_result_that_is_no_json_stops_the_answer_to_a_question(there, refunds):
     async def refund() -> object:
         refunds.append(7)
         return threading.Lock()
@@ -147,8 +174,9 @@ async def test_result_that_is_no_json_is_replaced_after_a_question(there, refund
     await host(there, Agent(FunctionModel(respond), tools=[refund, confirm]), name="shop")
     chat = Conversation(there, "shop", "ann")
     (request,) = (await chat.send("Refund")).requests
-    assert ((await chat.send(answers={request.id: "No"})).text, refunds) == (LOST_RESULT, [7])
-    assert "is replayed without its result" in caplog.text
+    with pytest.raises(JobError, match="is replayed without its result"):
+        await chat.send(answers={request.id: "No"})
+    assert refunds == [7]
 
 
 async def test_tool_that_must_run_again_gives_the_job_a_warning(there, refunds):

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import agents
 import httpx
 import pytest
-from agent_framework import FunctionInvocationContext
+from agent_framework import FunctionInvocationContext, Message, WorkflowBuilder, WorkflowContext, executor
 from langgraph.runtime import Runtime
 from pydantic_ai import RunContext
 
@@ -178,3 +178,20 @@ async def test_agent_framework_stops_if_it_lacks_data(there, place):
 
     with pytest.raises(JobFailedError, match=r"'cart'.* is not made again"):
         await retried(there, framework_agent(add), options=lambda _: {"function_invocation_kwargs": {"shop": {}}})
+
+
+async def test_executor_whose_message_cannot_be_stored_does_not_run_twice(there):
+    payments, fail = [], failing_once(ConnectionError)
+
+    @executor
+    async def pay(messages: list[Message], ctx: WorkflowContext[Item]) -> None:
+        payments.append(7)
+        await ctx.send_message(Item())
+
+    @executor
+    async def ship(item: Item, ctx: WorkflowContext) -> None:
+        fail()
+
+    with pytest.raises(JobFailedError, match="runs again: what it has sent can't be stored"):
+        await retried(there, lambda: WorkflowBuilder(start_executor=pay).add_edge(pay, ship).build().as_agent())
+    assert payments == [7]

@@ -123,10 +123,24 @@ async def test_hooks_of_parallel_calls_are_replayed_after_a_question_and_precede
 
 
 @pytest.mark.parametrize("capability", [TwoRefunds(), lambda ctx: TwoRefunds()], ids=["static", "dynamic"])
-async def test_skipped_hooks_give_a_warning_by_default(retried, capability):
-    _, warnings = await retried(Shop().agent(capability))
-    advice = "if they keep state for the run outside deps, pass replay_tool_hooks=True"
-    assert f"skipped the tool hooks of TwoRefunds: {advice}" in warnings
+async def test_skipped_hooks_that_have_counted_for_their_run_stop_the_turn(retried, capability):
+    shop = Shop()
+    with pytest.raises(JobFailedError, match=r"hooks of TwoRefunds, which had changed .* pass replay_tool_hooks=True"):
+        await retried(shop.agent(capability))
+    assert shop.refunds == 1
+
+
+async def test_skipped_hook_that_only_logs_gives_a_warning(retried):
+    @dataclasses.dataclass
+    class Audit(AbstractCapability):
+        lines: list
+
+        async def before_tool_execute(self, ctx, *, args, **_):
+            self.lines.append(ctx.tool_name)
+            return args
+
+    text, warnings = await retried(Shop("refund").agent(Audit([])))
+    assert (text, "skipped the tool hooks of Audit" in warnings) == ("paid", True)
 
 
 async def test_hooks_are_skipped_silently_on_request(retried):
@@ -216,7 +230,7 @@ async def test_option_is_checked(there, hosted):
 # -- CapabilityState ---------------------------------------------------------------------------------------------------
 
 
-def budget(user, **options):
+def budget(user, amount=1, **options):
     """A capability whose state only this one of its functions uses."""
 
     @dataclasses.dataclass
@@ -225,7 +239,7 @@ def budget(user, **options):
 
         def use(self, ctx, caller):
             if caller == user:
-                self.uses(ctx)[user] += 1
+                self.uses(ctx).update([user] * amount)
 
         def get_toolset(self):
             def pay(ctx: RunContext):
@@ -254,8 +268,14 @@ def budget(user, **options):
 
 @needs_state
 @pytest.mark.parametrize(("user", "option"), [("tool", True), ("tool hook", False), ("handler", True)])
-async def test_state_that_a_replayed_call_has_used_gives_a_warning(retried, user, option):
-    _, warnings = await retried(Shop("pay").agent(budget(user)), replay_tool_hooks=option)
+async def test_state_that_a_replayed_call_has_changed_stops_the_turn(retried, user, option):
+    with pytest.raises(JobFailedError, match="has changed a CapabilityState of Budget"):
+        await retried(Shop("pay").agent(budget(user)), replay_tool_hooks=option)
+
+
+@needs_state
+async def test_state_that_a_replayed_call_has_only_read_gives_a_warning(retried):
+    _, warnings = await retried(Shop("pay").agent(budget("tool", amount=0)))
     assert "has used a CapabilityState of Budget" in warnings
 
 
