@@ -10,6 +10,7 @@ for a retry. While the graph waits for an answer, they are saved in the conversa
 |---|---|
 | ``questions`` | an ``interrupt`` call: an ``Occurrence`` with the interrupt's ``id``, and later the ``answer`` |
 | ``subgraphs`` | a subgraph call: an ``Occurrence`` with the ``number`` that selects its checkpoint namespace |
+| ``acted`` | the ``number`` of a subgraph call in which a tool has finished |
 | ``tasks`` | a ``@task`` call, with the ``index`` under which LangGraph stores the result |
 | ``calls`` | a finished ``ToolNode`` call, with its output |
 | ``tools`` | any finished tool call, so that a rerun can warn if it repeats the call |
@@ -31,7 +32,7 @@ from pydantic import BaseModel
 from zmqagents.conversations.turn import digest_of
 from zmqagents.langgraph.timestamps import have_aged, split_times
 
-Kind: TypeAlias = Literal["questions", "subgraphs", "tasks", "calls", "tools", "refusals"]
+Kind: TypeAlias = Literal["questions", "subgraphs", "acted", "tasks", "calls", "tools", "refusals"]
 Memo: TypeAlias = dict[str, Any]
 Occurrence: TypeAlias = Memo
 """A fingerprint that identifies an ``interrupt`` call or subgraph call when its graph task runs again."""

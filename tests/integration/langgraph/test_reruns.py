@@ -22,7 +22,7 @@ from langgraph.types import Command, RetryPolicy, Send, interrupt
 from tests.integration.langgraph.graphs import Model, Notes, calling, chain, retried
 from tests.support.clusters import within
 from tests.support.timeouts import DEADLINE_S
-from zmqagents import QuestionChangedError, Retry, step
+from zmqagents import JobError, JobFailedError, QuestionChangedError, Retry, step
 from zmqagents.conversations import ask, host
 from zmqagents.langgraph import LangGraphAdapter, error_delay
 from zmqagents.langgraph.run import GraphRun
@@ -528,6 +528,29 @@ async def test_subgraph_starts_anew_for_another_input(hosted, ran, checkpointer)
     turn = await chat.submit(**START_DATA, retry=Retry(attempts=2, on=ConnectionError, backoff_s=0.001))
     assert (await within(turn.result())).output == {"notes": ["about Bob"]}
     assert "starts anew" in await warnings_of(turn)
+
+
+@pytest.mark.parametrize("is_sync", [False, True])
+async def test_subgraph_that_has_run_a_tool_starts_anew_only_when_resumed(hosted, ran, is_sync):
+    words = itertools.chain(["Pay"], itertools.repeat("Please pay"))
+    pay = tool("pay", description="Pays.")(lambda: ran.append("paid"))
+    inner = chain(pay=lambda _: pay.invoke({}), confirm=lambda _: {"notes": [interrupt("Good?")]})
+
+    async def consult(state):
+        await inner.ainvoke({"notes": [next(words)]})
+
+    chat = await hosted(chain(consult=(lambda _: inner.invoke({"notes": [next(words)]})) if is_sync else consult))
+    answers = {request.id: True for request in (await chat.send(**START_DATA)).requests}
+    with pytest.raises(JobError, match="would repeat its finished tools"):
+        await within(chat.send(answers=answers))
+    turn = await chat.answer(answers)
+    for changed in (None, "run"):
+        with pytest.raises(JobFailedError, match="would repeat its finished tools"):
+            await within(turn.result())
+        assert ran == ["paid"]
+        await turn.resume(changed=changed)
+    await within(turn.result())
+    assert ran == ["paid", "paid"]
 
 
 async def test_subgraph_whose_input_contains_the_time_repeats_nothing_after_an_answer(hosted, ran, note):
