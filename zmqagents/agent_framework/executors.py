@@ -33,7 +33,7 @@ from zmqagents.agent_framework.compat import intercept
 from zmqagents.agent_framework.effects import UNSTORABLE, Container, StepEffects, dump_record, load_record
 from zmqagents.agent_framework.unfinished import warning_of_repeats
 from zmqagents.conversations.context import TurnContext
-from zmqagents.conversations.replay.values import Packed, in_fixed_order
+from zmqagents.conversations.replay.values import Packed, holds_only_data, in_fixed_order
 
 path = ContextVar("zmqagents_executor", default="")
 """The ids of the running executors, from the outermost. It tells apart the steps of concurrent agents."""
@@ -126,7 +126,7 @@ async def _handler_step(
             calls = log.dump()
         except UNSTORABLE as error:  # the workflow can't continue without its messages
             turn.decline(f"what it has sent can't be stored: {error}")
-            turn.recording.scope().has_lost_result = True
+            turn.recording.scope().has_lost_result = log.has_lost_data  # a connection is rightly opened again
             return {}
         try:
             state = checkpoints.dump(await executor.on_checkpoint_save() if has_checkpoint else {})
@@ -155,6 +155,7 @@ class _ContextLog:
     def __init__(self) -> None:
         self._calls: list[Any] = []
         self._failure: Exception | None = None
+        self.has_lost_data = False
 
     def watch(self, context: WorkflowContext[Any, Any]) -> None:
         """Log the calls on a context, which the framework has created for this run of the handler alone."""
@@ -169,6 +170,7 @@ class _ContextLog:
                 self._calls.append(checkpoints.dump([method.__name__, _storable(method.__name__, given)]))
             except UNSTORABLE as error:
                 self._failure = error
+                self.has_lost_data |= holds_only_data(dict(given))
             return method(*arguments, **options)
 
         return call
