@@ -2,6 +2,7 @@
 
 import asyncio
 from collections import defaultdict
+from dataclasses import dataclass, make_dataclass
 from types import SimpleNamespace
 
 import agents
@@ -28,6 +29,11 @@ class Item:
 
     def __init__(self):
         self.tags = []
+
+
+@dataclass
+class Table:
+    rows: list
 
 
 class Deps:
@@ -62,9 +68,10 @@ async def add_item(ctx: RunContext) -> str:
         (Deps, lambda deps: setattr(deps, "item", Item())),
         (Deps, lambda deps: setattr(deps, "totals", defaultdict(lambda: 1))),
         (Deps, lambda deps: deps.cart.extend([0] * MAX_ITEMS)),
+        (Deps, lambda deps: setattr(deps, "totals", Table([0] * MAX_ITEMS))),
         (large_deps, lambda deps: deps.numbers.append(1)),
     ],
-    ids=["appended", "inside", "replaced", "factory", "grown too large", "too large"],
+    ids=["appended", "inside", "replaced", "factory", "grown too large", "large record", "too large"],
 )
 async def test_retry_stops_if_it_lacks_data(there, new_deps, change):
     with pytest.raises(JobFailedError, match=r"change of deps.\w+ is not made again"):
@@ -86,6 +93,19 @@ async def test_retry_stops_if_it_lacks_data(there, new_deps, change):
 async def test_retry_goes_on_if_it_lacks_no_data(there, new_deps, change):
     text, _ = await retried(there, pydantic_agent(changing(change)), options=lambda _: {"deps": new_deps()})
     assert text == "done"
+
+
+async def test_retry_stops_if_a_deploy_has_changed_the_class_of_its_data(there, monkeypatch):
+    seen = []
+
+    def options(_turn):
+        if seen:
+            monkeypatch.setitem(globals(), "Table", make_dataclass("Table", ["lines"]))
+        seen.append(Deps())
+        return {"deps": seen[-1]}
+
+    with pytest.raises(JobFailedError, match="its fields have changed"):
+        await retried(there, pydantic_agent(changing(lambda deps: deps.cart.append(Table([])))), options=options)
 
 
 async def test_retry_goes_on_if_the_changed_object_has_survived(there):
