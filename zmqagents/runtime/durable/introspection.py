@@ -116,6 +116,11 @@ def existing_tasks(loop: asyncio.AbstractEventLoop) -> WeakSet[asyncio.Task[Any]
     return WeakSet(asyncio.all_tasks(loop))
 
 
+def has_unretrieved_exception(task: asyncio.Task[Any]) -> bool:
+    """Return whether a task has raised, and no code has awaited it or asked for its exception since."""
+    return bool(getattr(task, "_log_traceback", False))
+
+
 def outermost_frame(task: asyncio.Task[Any] | None) -> FrameType | None:
     """Return a live task's top-level frame, which is in the traceback of any exception that ends the task."""
     return next((call.cr_frame for call in _calls_of(task)), None)

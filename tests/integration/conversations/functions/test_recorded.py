@@ -441,3 +441,23 @@ async def test_called_agent_is_not_recorded_in_its_callers_job(runtime, run, cle
         return [await step("delegate", runtime.send_message, "plan", AgentId("planner", "a")), await clerk.run("mail")]
 
     assert await run(lambda: recorded("research", research)) == ("['plan 1', 'mail 2']", [])
+
+
+async def test_calls_of_a_concurrent_run_are_no_compensation(runtime, clerk):
+    async def slow():
+        await eventually(lambda: not clerk.outages["plan"])
+        await asyncio.sleep(0.05)
+        return await asyncio.create_task(clerk.run("mail"))
+
+    async def handle():
+        runs = recorded("act", slow), recorded("plan", clerk.run, "plan")
+        mailed, planned = await asyncio.gather(*runs, return_exceptions=True)
+        if isinstance(planned, Exception):
+            raise planned
+        return mailed, planned
+
+    async def in_tasks():
+        return await asyncio.create_task(handle())
+
+    clerk.outages["plan"] = 1
+    assert await outcome_of(await submitted(runtime, in_tasks)) == ("('mail 2', 'plan 1')", [])

@@ -96,6 +96,18 @@ async def test_existing_tasks_are_listed_once_for_each_iteration_of_the_loop():
         assert set(introspection.existing_tasks(loop)) - set(before) == {task}
 
 
+async def test_exception_of_a_task_is_unretrieved_until_it_is_asked_for():
+    async def fail():
+        raise LookupError
+
+    task = asyncio.create_task(fail())
+    assert not introspection.has_unretrieved_exception(task)
+    await asyncio.wait([task])
+    assert introspection.has_unretrieved_exception(task)
+    task.exception()
+    assert not introspection.has_unretrieved_exception(task)
+
+
 def test_closure_has_only_the_assigned_variables():
     def function():
         return early, late

@@ -586,6 +586,21 @@ async def saga_with_a_later_cause(_):
     raise RuntimeError("the order has failed") from outcome
 
 
+async def saga_with_a_task(_):
+    task = asyncio.create_task(step("ship", flaky, "ship"))
+    await asyncio.wait([task])
+    if task.exception():
+        await step("refund", paid, "refund")
+    await task
+
+
+async def saga_in_a_task(agent):
+    task = asyncio.create_task(saga(agent))
+    await step("render", asyncio.sleep, 1)
+    await step("note", paid, "note")
+    await task
+
+
 @pytest.mark.parametrize("slots", [1, 2])
 async def test_item_that_gets_the_slot_of_a_failed_one_is_no_compensation(host, slots):
     async def throttled(_):
@@ -648,7 +663,16 @@ async def test_keep_does_not_choose_between_two_new_steps_in_place_of_one(host):
 
 
 @pytest.mark.parametrize(
-    "handler", [saga, saga_in_a_group, saga_after_gather, saga_with_a_cause, saga_with_a_later_cause]
+    "handler",
+    [
+        saga,
+        saga_in_a_group,
+        saga_after_gather,
+        saga_with_a_cause,
+        saga_with_a_later_cause,
+        saga_with_a_task,
+        saga_in_a_task,
+    ],
 )
 async def test_retry_that_would_ship_a_refunded_order_is_blocked(host, handler):
     job = await host.submit(script(handler), ACTOR, retry=AGAIN)
@@ -771,3 +795,72 @@ async def test_retry_replaces_a_failed_child_before_it_reaches_the_others(host, 
         await job.resume()
     await job.result()
     assert [calls[name] for name in (*"012", "note")] == [1 + (number == failing) for number in range(4)]
+
+
+async def napping(_):
+    await durable_sleep("nap", 25)
+    return await flaky("child")
+
+
+async def signalling(child):
+    await child.signal("note")
+
+
+async def reporting(child):
+    for _ in range(2):
+        with suppress(TimeoutError):
+            await wait_for_job(child, timeout_s=10)
+        await step("progress", paid, "progress")
+
+
+async def tracking(child):
+    await step(f"track {child.id}", paid, "track")
+
+
+@pytest.mark.parametrize("use", [signalling, reporting, tracking])
+async def test_retry_need_not_reach_what_has_concerned_a_replaced_child(host, use):
+    async def parent(agent):
+        await use(child := await agent.runtime.submit(script(napping), SOLOIST))
+        return await wait_for_job(child)
+
+    assert "child 2" in await (await host.submit(script(parent), ACTOR, retry=AGAIN)).result()
+
+
+async def test_retry_replaces_a_child_that_was_cancelled_with_its_parent(host):
+    async def parent(agent):
+        return await wait_for_job(await agent.runtime.submit(script(napping), SOLOIST))
+
+    calls["child"] = 1
+    job = await host.submit(script(parent), ACTOR)
+    await reach(job, "waiting")
+    await job.cancel(children=True)
+    await job.retry()
+    assert "child 2" in await job.result()
+
+
+async def test_retry_keeps_a_child_cancelled_that_its_parent_has_given_up(host):
+    async def parent(agent):
+        child = await agent.runtime.submit(script(napping), SOLOIST)
+        try:
+            await wait_for_job(child, timeout_s=10)
+        except TimeoutError:
+            await child.cancel()
+            await step("refund", paid, "refund")
+        await step("mail", flaky, "mail")
+
+    job = await host.submit(script(parent), ACTOR)
+    await reach(job, "failed")
+    await job.retry()
+    await job.result()
+    assert (len([child async for child in host.jobs(SOLOIST)]), calls["refund"]) == (1, 1)
+
+
+async def test_steps_before_the_handler_awaits_a_failed_task_are_no_compensation(host):
+    async def overlapping(_):
+        task = asyncio.create_task(step("upload", flaky, "upload"))
+        await step("render", asyncio.sleep, 1)
+        await step("note", paid, "note")
+        return await task
+
+    job = await host.submit(script(overlapping), ACTOR, retry=AGAIN)
+    assert (await job.result(), calls["note"]) == ("'upload 2'", 1)
