@@ -6,7 +6,7 @@ A replay must reach the finished steps, the waits, and what the handler has sent
   compensated for the failure has been stopped before that; see ``scopes.py``.
 - A finished sleep, and whatever the handler has cancelled, since they had no effect.
 - An entry that ``is_optional``: an added step, what a background task has sent, what has followed a failed call or
-  submit that is made again, or what an operator has waived.
+  submit that is made again, what has concerned a child that is replaced, or what an operator has waived.
 
 With one task, a new step shows at once that the replay has taken another path. With several, it may be one that was cut
 off, while a slower task is still on its way. So it waits for as long as the replay makes progress.
@@ -84,13 +84,17 @@ class Unreached:
         """Note that the handler has asked for an entry, whether that is stored or new."""
         if entry.outcome:
             self._unclaimed.difference_update((entry.index, entry.replaces))
-        self._missing.pop((entry.kind, entry.path), None)
         self._quiet_s = 0
         # Only what the changed code skips is optional from now on.
         if entry.is_optional and entry.index in self._waived:
             self._waived.remove(entry.index)
             entry.is_optional = False
             self._journal.amend(entry)
+        self.skip(entry)
+
+    def skip(self, entry: Entry) -> None:
+        """Let the replay catch up without reaching an entry."""
+        self._missing.pop((entry.kind, entry.path), None)
         if self._verdict is not None and not self._missing:
             self._verdict.set()
 
