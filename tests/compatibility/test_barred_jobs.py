@@ -93,7 +93,7 @@ async def test_jobs_continue_in_a_rolling_deploy(start_runtime, start_host, prev
     await first.stop()
     old, _ = await asyncio.gather(start_host(previous), start_host(ROOT, instance_id="new"))
     await within(client.wait_for_agents(agent_type, count=2))
-    await old.log("zmqagents:new (")  # has joined
+    await old.ask("hosts", job_id=jobs[0].id, count=2)  # or it would take all the jobs for itself
 
     for job in jobs:
         await old.ask("signal", job_id=job.id, arguments=["go"])

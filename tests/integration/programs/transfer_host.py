@@ -12,6 +12,8 @@ async def serve(runtime, commands):
         job = transfers.job_of(runtime, command["job_id"])
         if command["do"] == "parts":
             value = [part.value async for part in job.parts()]
+        elif command["do"] == "hosts":
+            value = await runtime.wait_for_agents(job.agent.type, count=command["count"])
         else:
             value = await getattr(job, command["do"])(*command.get("arguments", ()))
         report(command["do"], value=getattr(value, "state", value))
