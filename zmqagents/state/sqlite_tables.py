@@ -56,7 +56,7 @@ _LIST_ROWS = f"SELECT {_ROW} FROM {_AGENTS} WHERE {_IN_RANGE} ORDER BY key LIMIT
 _LIST_RECORDS = f"SELECT {_RECORD} FROM {_RECORDS} WHERE {_IN_RANGE} ORDER BY key LIMIT ?"
 _LIST_QUEUE = f"SELECT {_RECORD} {_QUEUED} ORDER BY due_ms, key LIMIT ?"
 _COUNT_QUEUED = f"SELECT count(*), min(due_ms) FROM (SELECT due_ms {_QUEUED} AND due_ms <= ? ORDER BY due_ms LIMIT ?)"
-_NTH_QUEUED = f"SELECT queue, due_ms, key {_QUEUED} ORDER BY due_ms, key LIMIT 1 OFFSET ?"
+_NTH_QUEUED = f"SELECT key, due_ms {_QUEUED} ORDER BY due_ms, key LIMIT ?, ?"  # the offset comes first
 
 _STATEMENT_ROWS = 64
 _MAX_BATCHED_BYTES = 256 << 10  # writing a larger body takes longer than a statement of its own adds
@@ -154,8 +154,9 @@ def _with_texts(row: Sequence[Any]) -> list[object]:
 
 def _count_queued(db: sqlite3.Connection, cursor: QueueCursor, until_ms: int, limit: int) -> QueueCount:
     length, oldest_due_ms = db.execute(_COUNT_QUEUED, (*cursor, until_ms, limit)).fetchone()
-    last = db.execute(_NTH_QUEUED, (*cursor, limit - 1)).fetchone() if length == limit else None
-    return QueueCount(length, oldest_due_ms, last and QueueCursor(*last))
+    last = _page(db, _NTH_QUEUED, (*cursor, limit - 1), 1) if length == limit else []
+    rest = next((QueueCursor(cursor.queue, due_ms, key) for key, due_ms in last), None)
+    return QueueCount(length, oldest_due_ms, rest)
 
 
 def _apply(transactions: Sequence[Transaction], now_s: int, db: sqlite3.Connection) -> list[bool]:

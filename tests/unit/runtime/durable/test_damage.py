@@ -36,6 +36,8 @@ from zmqagents.runtime.inspection.stored import details_of
 from zmqagents.runtime.schema import APPROVALS, MESSAGE
 from zmqagents.state import damage
 from zmqagents.state.damage import decode_stored
+from zmqagents.state.reads import CountQueues, QueueCursor
+from zmqagents.state.sqlite_tables import SqliteTables
 
 SETTINGS = {"cluster": "damage", "heartbeat_s": 1, "zmtp_heartbeat_s": 0.75, "event_retention_s": 3_600}
 SETTINGS["concurrency"] = {"actor": {"per_minute": 6_000}}
@@ -187,3 +189,15 @@ def test_other_work_finishes_and_no_step_repeats(original, tmp_path, caplog, kin
         assert done.exit_code in (0, 1), done.stderr
     crashes = [record.message for record in caplog.records if record.exc_info and record.levelno >= logging.ERROR]
     assert [text for text in crashes if str(VICTIM) not in text] == []
+
+
+def test_queue_is_counted_although_its_page_ends_with_a_damaged_key(original, tmp_path):
+    file = shutil.copy(original, tmp_path / "shop.db")
+    with closing(sqlite3.connect(file)) as db, db:
+        query = "SELECT id, key, queue FROM records WHERE key LIKE '%later' ORDER BY due_ms, key"
+        row_id, key, queue = db.execute(query).fetchone()
+        db.execute(f"{UPDATES['key']} WHERE id = ?", (key.encode()[:-1] + b"\xe8", row_id))
+        [(length,)] = db.execute("SELECT count(*) FROM records WHERE queue = ?", (queue,))
+        for limit in range(1, length + 1):
+            [[count]] = SqliteTables(db, 0).read([CountQueues([QueueCursor(queue)], 1 << 60, limit)])
+            assert count.length == limit
