@@ -22,7 +22,7 @@ from zmqagents.runtime.durable.replay.digester import IDS, PLAIN, SCALARS
 from zmqagents.runtime.durable.replay.layouts import ByClass
 
 MAX_DEPTH = 24  # levels, of which an instance takes two; it also ends a cycle
-MAX_OBJECTS = 20_000  # beyond them, as in a list of numbers, serializing is no slower
+MAX_OBJECTS = 20_000  # bounds the work for a large value, which is serialized at once instead
 
 
 class _Shape(NamedTuple):
