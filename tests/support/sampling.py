@@ -14,6 +14,7 @@ GRIDS = {
     "integration/agentchat/test_snapshots.py": "shared",
     "integration/conversations/conformance/": "forker",
     "integration/conversations/test_approvers_in_frameworks.py": "framework",
+    "integration/conversations/test_begun_tools.py": "chat framework",
     "integration/conversations/test_cut_arguments.py": "client",
     "integration/conversations/test_deadlines.py": "framework engine_url",
     "integration/conversations/test_editing.py": "framework",

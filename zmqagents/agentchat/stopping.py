@@ -27,23 +27,13 @@ _CONTEXT_METHODS = ("add_message", "save_state")
 
 def can_keep(agent: Any) -> bool:
     """Return whether the agent's state is just its messages, and no override could change one before it is stored."""
-    return not obstacle_to_keeping(agent)
+    if not isinstance(agent, AssistantAgent) or _overrides(agent, AssistantAgent, _AGENT_METHODS):
+        return False
+    return not _overrides(agent.model_context, ChatCompletionContext, _CONTEXT_METHODS)
 
 
-def obstacle_to_keeping(agent: Any) -> str:
-    """Return why the agent can't keep a turn; empty if it can."""
-    if not isinstance(agent, AssistantAgent):
-        return f"only an AssistantAgent can keep a turn, and this is a {type(agent).__name__}"
-    if override := _override_in(agent, AssistantAgent, _AGENT_METHODS):
-        return f"an agent can't keep a turn with the override {override}"
-    if override := _override_in(agent.model_context, ChatCompletionContext, _CONTEXT_METHODS):
-        return f"its model context can't keep a turn with the override {override}; trim messages in get_messages"
-    return ""
-
-
-def _override_in(value: Any, base: type[Any], names: Sequence[str]) -> str:
-    overridden = (name for name in names if getattr_static(value, name, None) is not getattr_static(base, name))
-    return next((f"{type(value).__name__}.{name}" for name in overridden), "")
+def _overrides(value: Any, base: type[Any], names: Sequence[str]) -> bool:
+    return any(getattr_static(value, name, None) is not getattr_static(base, name) for name in names)
 
 
 def messages_of(agent: Any) -> list[LLMMessage]:

@@ -16,6 +16,7 @@ from autogen_agentchat.messages import BaseChatMessage, BaseMessage, ModelClient
 from pydantic import BaseModel
 
 from zmqagents.agentchat.images import undecoded
+from zmqagents.agentchat.parts import text_of
 from zmqagents.conversations.turn import digest_of
 from zmqagents.errors import SerializationError
 from zmqagents.runtime.api.serialization import (
@@ -55,6 +56,11 @@ class ChatTask:
     messages: list[Written] = field(compare=False)
     has_random_id: bool = field(default=False, compare=False)
     """Whether the id is random. Nobody then resends the turn after its job expires, so its response isn't cached."""
+
+    @property
+    def text(self) -> str:
+        """The text of its messages."""
+        return "\n\n".join(text_of(read(message)) for message in self.messages)
 
     @classmethod
     def of(cls, turn_id: str, messages: Sequence[BaseChatMessage], *, is_job: bool) -> ChatTask:

@@ -109,7 +109,7 @@ class BlockingConversation:
         turn = self._run(lambda chat: chat.answer(answers, turn_id=turn_id, user=user, **options))
         return BlockingTurn(self._connect, turn)
 
-    def dismiss(self, *, keep: bool = False, turn_id: str | None = None) -> bool:
+    def dismiss(self, *, keep: bool | None = None, turn_id: str | None = None) -> bool:
         """Drop the open requests, as ``Conversation.dismiss`` does. Returns False if none was open."""
         return self._run(lambda chat: chat.dismiss(keep=keep, turn_id=turn_id))
 
@@ -192,8 +192,8 @@ class BlockingTurn:
         """Return the job's state, attempts and last error."""
         return self._run(SubmittedTurn.status)
 
-    def cancel(self, *, keep: bool = False) -> bool:
-        """Cancel the turn, and roll it back unless ``keep``, as ``SubmittedTurn.cancel`` does."""
+    def cancel(self, *, keep: bool | None = None) -> bool:
+        """Cancel the turn, and keep it or roll it back, as ``SubmittedTurn.cancel`` does."""
         return self._run(lambda turn: turn.cancel(keep=keep))
 
     def retry(self, *, force: bool = False) -> bool:

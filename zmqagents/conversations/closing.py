@@ -12,13 +12,14 @@ from collections.abc import Iterable
 from zmqagents.conversations.context import TurnContext
 from zmqagents.conversations.history.message_log import is_same_text
 
+STOPPED_IN_TOOL = "[This turn was stopped. A tool may have had its effect, so I won't repeat it without asking.]"
 NO_RESULT = "The user stopped the turn before this call returned a result."
 FAILED_RESULT = "The turn failed before this call returned a result. The call may have had its effect."
 
 
 def missing_result(turn: TurnContext) -> str:
     """Return what a kept turn tells the model of a call that has no result."""
-    is_stopped = turn.closing == TurnContext.closing  # the host replaces it only for a failed turn
+    is_stopped = turn.closing in (TurnContext.closing, STOPPED_IN_TOOL)
     return NO_RESULT if is_stopped else FAILED_RESULT
 
 

@@ -75,6 +75,8 @@ class TurnOrder:
 
     def __init__(self) -> None:
         self._is_clear = False
+        self.has_looked_back = False
+        """Whether a turn has looked for a job that has ended without a note; see ``hosting/keeper.py``."""
 
     async def ahead_of_call(self, runtime: ZmqAgentRuntime, agent: AgentId) -> str:
         """Return the id of the turn that a call has to wait for; empty if there is none."""

@@ -32,7 +32,7 @@ def log(tmp_path, monkeypatch):
 @pytest.fixture
 def open_chat(there):
     async def host_clerk(agent=None, **options):
-        await host(there, agent or clerks.pydantic_ai(), name="clerk", **{"keep_failed": True, **options})
+        await host(there, agent or clerks.pydantic_ai(), name="clerk", **options)
         return Conversation(there, "clerk", "ann")
 
     return host_clerk
@@ -85,23 +85,11 @@ async def flags(chat):
     return [(entry.stopped, entry.failed) for entry in await chat.history() if entry.role == "assistant"]
 
 
-@pytest.mark.parametrize(("keep_failed", "warnings"), [(None, 1), (False, 0)])
-async def test_python_stays_atomic_and_the_log_names_the_option_once(open_chat, log, caplog, keep_failed, warnings):
-    chat = await open_chat(keep_failed=keep_failed)
-    for turn_id in ("first", "second"):
-        await fail(chat, turn_id=turn_id)
-        await say(chat, "<m2>")
-    assert last_prompt(log) == ["<m2"]
-    assert sum("keep_failed=True" in message for message in caplog.messages) == warnings
-
-
-async def test_failed_call_is_not_kept_and_the_log_says_to_submit_it(open_chat, log, caplog):
-    chat = await open_chat()
-    with pytest.raises(ConnectionError):
-        await within(chat.send("<m1 mail fail>"))
+async def test_host_that_keeps_no_failed_turn_rolls_it_back(open_chat, log):
+    chat = await open_chat(keep_failed=False)
+    await fail(chat)
     await say(chat, "<m2>")
     assert last_prompt(log) == ["<m2"]
-    assert "submit them" in caplog.text
 
 
 async def test_turn_without_a_finished_tool_is_dropped(open_chat, log):
@@ -116,7 +104,7 @@ async def test_another_host_keeps_the_turn_and_a_resend_is_refused(cluster, ther
     await fail(await open_chat())
     await there.close()
     successor = await cluster.host(state=store)
-    await host(successor, clerks.pydantic_ai(), name="clerk", keep_failed=True)
+    await host(successor, clerks.pydantic_ai(), name="clerk")
     chat = Conversation(successor, "clerk", "ann")
     await (within(anext(chat.stream("<m2 mail>"))) if is_call else say(chat, "<m2 mail>"))
     assert last_prompt(log) == WHOLE
@@ -132,7 +120,7 @@ async def test_another_host_keeps_the_turn_and_a_resend_is_refused(cluster, ther
 async def test_kills_before_and_after_the_keeping_repeat_no_tool(cluster, launch, store, log, tmp_path, framework):
     caller = await cluster.host()
     place = {"cluster": cluster.name, "discovery": "none", "listen": "loopback", "seeds": cluster.endpoints()}
-    settings = {"framework": framework, "logs": str(tmp_path), "options": {"keep_failed": True}}
+    settings = {"framework": framework, "logs": str(tmp_path), "options": {}}
 
     async def replace_worker(killed=None):
         if killed is not None:
@@ -208,11 +196,12 @@ async def awaiting_retry(chat, text, backoff_s=NEVER_S):
     return turn
 
 
-async def test_turn_that_is_cancelled_before_its_retry_is_rolled_back(open_chat, log):
+@pytest.mark.parametrize(("keep", "remembered"), [(None, ["<m1", "Receipt-mail", "<m2"]), (False, ["<m2"])])
+async def test_turn_that_is_cancelled_before_its_retry_is_kept_by_default(open_chat, log, keep, remembered):
     chat = await open_chat()
-    await (await within(awaiting_retry(chat, "<m1 mail fail>"))).cancel()
+    assert await (await within(awaiting_retry(chat, "<m1 mail fail>"))).cancel(keep=keep)
     await say(chat, "<m2>")
-    assert last_prompt(log) == ["<m2"]
+    assert last_prompt(log) == remembered
 
 
 async def test_oversized_result_that_is_stopped_before_its_retry_does_not_end_the_chat(open_chat):
@@ -254,20 +243,14 @@ class RefusingAdapter(PydanticAIAdapter):
         raise UnsupportedError("this conversation's agent can't keep a turn")
 
 
-async def test_failed_answer_can_be_dismissed_although_its_adapter_refuses_to_keep_it(open_chat, caplog):
+async def test_failed_answer_can_be_dismissed_although_its_adapter_refuses_to_keep_it(open_chat, log):
     chat = await open_chat(adapter=RefusingAdapter)
     [request] = (await within(chat.send("<m1 refund fail>"))).requests
     with pytest.raises(ConnectionError):
         await within((await chat.answer({request.id: True})).result())
     assert await chat.dismiss()
-    assert (await say(chat, "<m2>"), "forgets the tools" in caplog.text) == ("Answer-m2", True)
-
-
-async def test_log_says_that_an_adapter_which_cannot_keep_has_dropped_a_turn(open_chat, caplog):
-    chat = await open_chat(adapter=type("Atomic", (PydanticAIAdapter,), {"can_keep": False}), keep_failed=None)
-    await fail(chat)
-    await say(chat, "<m2>")
-    assert "Its adapter can't keep a turn" in caplog.text
+    await say(chat, "<m2 refund>")
+    assert last_prompt(log) == ["refund (1 call)", "<m1", "<m2"]
 
 
 async def test_option_must_be_a_bool(open_chat):
@@ -312,7 +295,7 @@ async def test_short_form_is_kept_if_the_replay_raises(open_chat, log):
 async def test_short_form_is_kept_if_the_results_do_not_fit_into_the_state(cluster, store, log, monkeypatch):
     monkeypatch.setattr(clerks, "WINDOW_CHARS", 10_000_000)
     runtime = await cluster.host(state=store, max_message_bytes=1 << 20)
-    await host(runtime, clerks.pydantic_ai(), name="clerk", keep_failed=True)
+    await host(runtime, clerks.pydantic_ai(), name="clerk")
     chat = Conversation(runtime, "clerk", "ann")
     for _ in range(4):
         await say(chat, "<m0> " + "x " * 90_000)
@@ -359,7 +342,7 @@ async def test_first_message_that_meets_an_outage_does_not_try_the_short_form(op
 
 
 async def test_outage_after_the_provider_has_accepted_the_kept_turn_is_not_held_against_it(open_chat, log, outage):
-    chat = await open_chat(keep_failed=None)
+    chat = await open_chat()
     await (await fail(chat)).cancel(keep=True)
     await fail(chat, "<m3 charge fail>", "m3")
     outage.append(ConnectionError("the provider is down"))
@@ -481,17 +464,12 @@ async def test_short_form_does_not_name_a_declined_tool(open_chat, log):
 
 
 @pytest.mark.parametrize("earlier", [[], ["<m0>"]])
-async def test_graph_refuses_to_keep_a_turn_that_would_undo_a_later_one(open_chat, log, earlier):
+async def test_graph_keeps_only_a_note_of_a_turn_that_would_undo_a_later_one(open_chat, log, earlier):
     chat = await open_chat(clerks.langgraph(), keep_failed=False)
     for text in earlier:
         await say(chat, text)
     failed = await fail(chat)
     await say(chat, "<m2>")
-    with pytest.raises(UnsupportedError, match="once another has finished"):
-        await failed.cancel(keep=True)
+    assert await failed.cancel(keep=True)
     await say(chat, "<m3>")
-    assert [fact for fact in last_prompt(log) if fact.startswith("<")] == [
-        *(text[:3] for text in earlier),
-        "<m2",
-        "<m3",
-    ]
+    assert last_prompt(log) == [*(text[:3] for text in earlier), "<m2", "mail (1 call)", "<m1", "<m3"]

@@ -1,4 +1,4 @@
-"""A tool pays, and then fails its turn. It refuses nothing, but the model or the operator learns of it."""
+"""A tool pays, and then fails its turn. Its approval can still be declined, and the model learns of it."""
 
 from contextlib import suppress
 
@@ -12,17 +12,16 @@ from tests.integration.http.clerks import CLERKS, IN_DOUBT
 from tests.support.clusters import eventually, within
 from tests.support.timeouts import NEVER_S
 from tests.unit.runtime.durable.steps.test_users import ANN, decide, inbox
-from zmqagents import JobCancelledError, Retry
+from zmqagents import JobCancelledError, ReplaceRefusedError, Retry
 from zmqagents.conversations import Conversation, ask, host
 from zmqagents.conversations.admission import DECLINED_LATE
-from zmqagents.conversations.hosting.keeper import RAISED_CLOSING
+from zmqagents.conversations.hosting.short_form import EDITED_NOTE, RAISED_CLOSING
 from zmqagents.runtime.durable.attempt.handler import AttemptHandler
 from zmqagents.testing import AgentCluster
 
 pytestmark = pytest.mark.integration
 
 DAY_S = 86_400
-WARNING = "a tool had begun and then failed"
 
 
 @pytest.fixture(autouse=True)
@@ -39,7 +38,7 @@ class Desk:
         self.chat = Conversation(runtime, "clerk", "ann")
 
     async def open(self, **options):
-        await host(self.runtime, CLERKS[self.framework](), name="clerk", **{"keep_failed": True, **options})
+        await host(self.runtime, CLERKS[self.framework](), name="clerk", **options)
 
     async def say(self, text="", **given):
         return await within((await self.chat.submit(text, **given)).result())
@@ -75,8 +74,8 @@ class Desk:
         return [line for line in self.log.lines() if line.startswith("prompt ")][-1]
 
     def outcome(self):
-        """The number of payments, whether the model was told, and the number of warnings."""
-        return self.payments, IN_DOUBT in self.prompt, self.caplog.text.count(WARNING)
+        """The number of payments, and whether the model was told."""
+        return self.payments, IN_DOUBT in self.prompt
 
 
 ENDINGS = [(name, bank) for name in CLERKS for bank in ("raises", "hangs") if (name, bank) != ("agentchat", "raises")]
@@ -100,7 +99,7 @@ async def test_next_message_keeps_the_turn_and_tells_the_model(each_desk):
     await desk.open()
     turn = await desk.fail("<m1 mail>")
     assert (await desk.say("<m2 mail>")).text == "Answer-m2"
-    assert (desk.outcome(), "<m1" in desk.prompt) == ((1, True, 0), True)
+    assert (desk.outcome(), "<m1" in desk.prompt) == ((1, True), True)
     assert [(entry.stopped, entry.failed) for entry in (await desk.chat.history())[1::2]] == [
         (True, True),
         (False,) * 2,
@@ -110,19 +109,13 @@ async def test_next_message_keeps_the_turn_and_tells_the_model(each_desk):
         await within(turn.result())
 
 
-async def test_turn_that_keep_failed_does_not_cover_is_rolled_back_with_a_warning(each_desk):
-    await each_desk.open(keep_failed=None)
-    await each_desk.fail("<m1 mail>", turn_id="m1")
-    await each_desk.say("<m2 mail>")
-    await each_desk.say("<m3>")
-    assert (each_desk.outcome(), "rolls back turn 'm1'" in each_desk.caplog.text) == ((2, False, 1), True)
-
-
-async def test_replacing_the_turn_needs_no_force_and_warns(each_desk):
+async def test_replacing_the_turn_needs_force(each_desk):
     await each_desk.open()
     await each_desk.fail("<m1 mail>", turn_id="m1")
-    await each_desk.say("<m2 mail>", replaces="m1")
-    assert each_desk.outcome() == (2, False, 1)
+    with pytest.raises(ReplaceRefusedError, match="force=True"):
+        await each_desk.say("<m2 mail>", replaces="m1")
+    await each_desk.say("<m2 mail>", replaces="m1", force=True)
+    assert each_desk.outcome() == (2, False)
 
 
 async def test_retry_runs_the_tool_again(each_desk):
@@ -131,30 +124,30 @@ async def test_retry_runs_the_tool_again(each_desk):
     await turn.retry()
     assert (await within(turn.result())).text == "Answer-m1"
     await each_desk.say("<m2>")
-    assert each_desk.outcome() == (2, False, 0)
+    assert each_desk.outcome() == (2, False)
 
 
-async def test_keep_failed_false_rolls_back_in_silence(desk):
+async def test_keep_failed_false_rolls_back(desk):
     await desk.open(keep_failed=False)
     await desk.fail("<m1 mail>")
     await desk.say("<m2 mail>")
-    assert desk.outcome() == (2, False, 0)
+    assert desk.outcome() == (2, False)
 
 
-async def test_failed_send_is_rolled_back_with_a_warning(desk):
+async def test_failed_send_is_kept(desk):
     await desk.open()
     desk.log.add("bank raises")
     with pytest.raises(Exception, match="the bank"):
         await desk.chat.send("<m1 mail>")
     await desk.say("<m2>")
-    assert desk.outcome() == (1, False, 1)
+    assert desk.outcome() == (1, True)
 
 
 async def test_cancelling_with_keep_tells_the_model(desk):
-    await desk.open(keep_failed=None)
+    await desk.open()
     assert await (await desk.fail("<m1 mail>")).cancel(keep=True)
     await desk.say("<m2 mail>")
-    assert desk.outcome() == (1, True, 0)
+    assert desk.outcome() == (1, True)
 
 
 async def test_retry_that_fails_before_the_tool_does_not_hide_it(desk):
@@ -172,7 +165,7 @@ async def test_retry_that_fails_before_the_tool_does_not_hide_it(desk):
     with pytest.raises(ConnectionError):
         await within(turn.result())
     await desk.say("<m2 mail>")
-    assert desk.outcome() == (1, True, 0)
+    assert desk.outcome() == (1, True)
 
 
 async def test_short_form_still_tells_the_model(desk, monkeypatch):
@@ -187,14 +180,14 @@ async def test_short_form_still_tells_the_model(desk, monkeypatch):
     await desk.fail("<m1 mail>")
     monkeypatch.setattr(clerks, "respond", refuse_once)
     await desk.say("<m2 mail>")
-    assert (desk.outcome(), "drops the results" in desk.caplog.text) == ((1, True, 0), True)
+    assert (desk.outcome(), "drops the results" in desk.caplog.text) == ((1, True), True)
 
 
 async def test_turn_is_kept_after_its_job_has_expired(desk):
     await desk.open()
     await expire(desk.runtime, await desk.fail("<m1 mail>"))
     await desk.say("<m2 mail>")
-    assert desk.outcome() == (1, True, 0)
+    assert desk.outcome() == (1, True)
 
 
 @pytest.mark.parametrize("build", [shops.pydantic_ai, shops.langgraph])
@@ -210,7 +203,7 @@ async def test_subagent_whose_model_is_down_is_no_tool_in_doubt(there, build):
         async with agent.run_stream(task) as result:
             return await result.get_output()
 
-    await host(there, build([delegate]), name="shop", keep_failed=True)
+    await host(there, build([delegate]), name="shop")
     chat = Conversation(there, "shop", "ann")
     with pytest.raises(Exception, match="is down"):
         await shops.as_job(chat, plan("outer", [call("delegate")]))
@@ -225,35 +218,36 @@ async def test_decline_is_accepted_and_the_model_reads_of_the_earlier_attempt(ea
     request_id = await desk.fail_under_approval()
     await desk.say(answers={request_id: {"approved": False, "reason": "Too late."}})
     is_told = desk.framework != "agentchat"  # its tool asks by itself, and so gets only False
-    assert (desk.outcome(), f"Too late. {DECLINED_LATE}" in desk.prompt) == ((1, is_told, 1), is_told)
-    assert request_id in desk.caplog.text
+    assert (desk.outcome(), f"Too late. {DECLINED_LATE}" in desk.prompt) == ((1, is_told), is_told)
     assert (await desk.chat.history())[-2].decisions[request_id].reason == "Too late."
 
 
 async def test_same_approval_runs_the_tool_again(each_desk):
     await each_desk.say(answers={await each_desk.fail_under_approval(): True})
-    assert each_desk.outcome() == (2, False, 0)
+    assert each_desk.outcome() == (2, False)
 
 
-@pytest.mark.parametrize("keep", [True, False])
-async def test_dismissal_either_tells_the_model_or_warns(each_desk, keep):
+@pytest.mark.parametrize("keep", [None, False])
+async def test_dismissal_tells_the_model_unless_it_is_to_forget(each_desk, keep):
     await each_desk.fail_under_approval()
     assert await each_desk.chat.dismiss(keep=keep)
     await each_desk.say("<m2>")
-    assert each_desk.outcome() == (1, keep, int(not keep))
+    assert each_desk.outcome() == (1, keep is None)
 
 
 @pytest.mark.parametrize("framework", ["pydantic_ai", "langgraph"])
-async def test_other_arguments_are_accepted_with_a_warning(desk, framework):
+async def test_other_arguments_are_accepted_and_the_next_message_tells_the_model(desk, framework):
     desk.framework = framework
     await desk.say(answers={await desk.fail_under_approval(): {"approved": True, "arguments": {}}})
-    assert desk.outcome() == (2, False, 1)
+    await desk.say("<m2>")
+    await desk.say("<m3>")
+    assert (desk.payments, desk.prompt.count(EDITED_NOTE)) == (2, 1)
 
 
-async def test_replacing_the_message_that_has_asked_warns(desk):
+async def test_replacing_the_message_that_has_asked_needs_force(desk):
     await desk.fail_under_approval()
-    await desk.say("<m2>", replaces=(await desk.chat.history())[0].turn_id)
-    assert desk.outcome() == (1, False, 1)
+    with pytest.raises(ReplaceRefusedError, match="force=True"):
+        await desk.say("<m2>", replaces=(await desk.chat.history())[0].turn_id)
 
 
 @pytest.mark.parametrize("framework", CLERKS)
@@ -262,7 +256,7 @@ async def test_deadline_declines_as_a_person_does(log, caplog, framework):
         desk = Desk(runtime, log, caplog, framework, "hangs" if framework == "agentchat" else "raises")
         await desk.fail_under_approval(answer_timeout_s=DAY_S)
         await cluster.advance(DAY_S + 600)
-        assert desk.outcome() == (1, framework != "agentchat", 1)
+        assert desk.outcome() == (1, framework != "agentchat")
 
 
 async def test_tool_that_raises_after_a_question_is_kept_as_in_doubt(there):
@@ -288,7 +282,7 @@ async def test_approver_can_decline_after_a_failed_approval(desk):
     await within(_until_idle(desk.chat))
     await decide(desk.runtime, *await inbox(desk.runtime), False)
     await within(_until_idle(desk.chat))
-    assert desk.outcome() == (1, True, 1)
+    assert desk.outcome() == (1, True)
 
 
 async def _until_idle(chat):

@@ -63,7 +63,7 @@ class HostOptions:
     answer_timeout_s: float | None = None
     approvers_see_message: bool = False
     persisted_fields: Sequence[str] | None = None
-    keep_failed: bool | None = None
+    keep_failed: bool = True
 
     @classmethod
     def of(cls, arguments: Mapping[str, Any]) -> HostOptions:
@@ -89,11 +89,9 @@ class HostOptions:
             raise ConfigError(f"publish_to={self.publish_to!r:.80}: write a topic type, such as 'turns'")
         _check_count("max_history", self.max_history, "turns")
         _check_count("max_replaceable", self.max_replaceable, "messages")
-        for name in ("stream", "frontend_tools", "reasoning", "citations", "approvers_see_message"):
+        for name in ("stream", "frontend_tools", "reasoning", "citations", "approvers_see_message", "keep_failed"):
             if not isinstance(getattr(self, name), bool):
                 raise ConfigError(f"{name}={getattr(self, name)!r:.80}: write True or False")
-        if not isinstance(self.keep_failed, bool | None):
-            raise ConfigError(f"keep_failed={self.keep_failed!r:.80}: write True, False or None")
         for name, arguments in _FUNCTIONS.items():
             if (function := getattr(self, name)) is not None and not callable(function):
                 raise ConfigError(f"{name}={function!r:.80}: write a function that takes {arguments}")

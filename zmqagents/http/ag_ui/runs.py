@@ -149,7 +149,7 @@ class RunStarter(TurnStarter):
         if resume and all(entry.status == "cancelled" for entry in resume):  # the user has dismissed them
             # A repeated cancellation must not dismiss the requests of a later turn.
             if {request.id for request in self._requests} == {entry.interrupt_id for entry in resume}:
-                await self._chat.give_up()
+                await self._chat.dismiss()
             return None
         resumed = {entry.interrupt_id: _answer_in(entry, self._requests) for entry in resume}
         # A resumption has no id of its own, and sending it twice must not make two turns.
