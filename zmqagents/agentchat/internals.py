@@ -21,7 +21,7 @@ from autogen_agentchat.teams._group_chat._graph._digraph_group_chat import Graph
 from autogen_agentchat.teams._group_chat._selector_group_chat import SelectorGroupChatManager
 from autogen_agentchat.teams._group_chat._sequential_routed_agent import FIFOLock, SequentialRoutedAgent
 from autogen_agentchat.tools._task_runner_tool import TaskRunnerTool
-from autogen_core import Image, model_context, models, tools
+from autogen_core import Image, SingleThreadedAgentRuntime, model_context, models, tools
 
 from zmqagents.conversations.private_names import require_names
 
@@ -57,6 +57,7 @@ require_names(
         OrTerminationCondition: "_conditions",
         SelectorGroupChatManager: "_model_context load_state",
         SequentialRoutedAgent: "_fifo_lock on_message_impl",
+        SingleThreadedAgentRuntime: "_background_exception _message_queue _run_context",
         TaskRunnerTool: "run_stream",
         TimeoutTermination: "_terminated",
         UserProxyAgent: "_get_input",

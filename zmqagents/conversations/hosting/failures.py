@@ -29,6 +29,7 @@ from zmqagents.conversations.hosting.taker import TurnFlags, stored_turn
 from zmqagents.conversations.messages import SHARED_STATE, CustomEvent, TurnInput, TurnPart, dump
 from zmqagents.conversations.replay.journal import TurnJournal
 from zmqagents.conversations.replay.ledger import is_outage
+from zmqagents.conversations.replay.recorded import tools_among
 from zmqagents.conversations.tool_errors import ToolErrors
 from zmqagents.errors import (
     StateError,
@@ -114,6 +115,8 @@ class FailureRecorder:
         start, turn = run.start, run.turn
         self._instance.invalidate()
         is_cancelled = isinstance(error, asyncio.CancelledError)
+        if is_cancelled:  # a cancellation of the handler's task may have cut short the turn's own wait for its tasks
+            await turn.token.wait_stopped()
         # A stop. Only the adapter knows the unrecorded calls, so ask it before it recovers.
         if is_cancelled and turn.identity.id == self._stopping_id and run.request.native is None:
             await self._hosting.stopped.add(run.adapter, turn, run.revision, run.journal)
@@ -191,6 +194,7 @@ class FailureRecorder:
         }
         failure = cast("NotedFailure", stored_turn(request, turn_id, given, response, flags))
         failure["outages"] = outages
+        failure["tool_steps"] = tools_among(turn.notes.steps)
         if is_edit:
             failure["replaces"] = request.replaces
         if is_job(ctx):  # its journal lacks the steps of a call that it continues

@@ -7,7 +7,7 @@ workflow's, the host puts a note in front of the next message, which asks nothin
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
 from zmqagents._text import abridged, counted
 from zmqagents.conversations.history.message_log import messages_of
@@ -33,21 +33,21 @@ def text_of(exchange: Sequence[StoredTurn]) -> str:
     return abridged(text, MAX_TEXT_CHARS) or "…"
 
 
-def closing_of(exchange: Sequence[StoredTurn]) -> str:
+def closing_of(exchange: Sequence[StoredTurn], tool_steps: Sequence[str]) -> str:
     """Return the assistant message that names the tools of these turns; empty if none has begun."""
     closings = []
     if any(turn.get("tools") for turn in exchange):
-        closings.append(_FINISHED_CLOSING.format(_finished_tools(exchange)))
+        closings.append(_FINISHED_CLOSING.format(_finished_tools(exchange, tool_steps)))
     if any(turn.get("raised") for turn in exchange):
         closings.append(RAISED_CLOSING)
     return " ".join(closings)
 
 
-def note_of(exchange: Sequence[StoredTurn]) -> str:
+def note_of(exchange: Sequence[StoredTurn], tool_steps: Sequence[str]) -> str:
     """Return what tells the model of these turns, in front of the next message."""
     facts = []
     if any(turn.get("tools") for turn in exchange):
-        facts.append(f"These tools had finished: {_finished_tools(exchange)}.")
+        facts.append(f"These tools had finished: {_finished_tools(exchange, tool_steps)}.")
     if any(turn.get("raised") for turn in exchange):
         facts.append("A tool had begun, and may have had its effect.")
     if facts:
@@ -55,12 +55,9 @@ def note_of(exchange: Sequence[StoredTurn]) -> str:
     return " ".join(["[An earlier turn has ended early.", *facts, f"Its message was: {text_of(exchange)}]"])
 
 
-def _finished_tools(exchange: Sequence[StoredTurn]) -> str:
-    return ", ".join(_counted_tools(exchange)) or "unknown"
-
-
-def _counted_tools(exchange: Sequence[StoredTurn]) -> Iterator[str]:
-    """Yield the name and count of each tool that has succeeded. A declined call has a result too, but has not run."""
+def _finished_tools(exchange: Sequence[StoredTurn], tool_steps: Sequence[str]) -> str:
+    """Return the name and count of each tool that has succeeded. A declined call has a result too, but has not run."""
+    unreported = Counter(tool_steps)
     answers = {key: answer for turn in exchange for key, answer in turn["input"].get("answers", {}).items()}
     declined: set[tuple[str | None, str | None]] = set()
     counts: Counter[str] = Counter()
@@ -68,9 +65,10 @@ def _counted_tools(exchange: Sequence[StoredTurn]) -> Iterator[str]:
         calls = [message for message in messages_of(turn["response"]) if message["kind"] == "tool"]
         succeeded = (call for call in calls if call.get("has_result") and not call.get("is_error"))
         counts.update(call["name"] for call in succeeded if (call.get("id", ""), call["name"]) not in declined)
+        unreported -= Counter(call["name"] for call in calls if call.get("has_result"))
         # Some providers repeat ids, so the tool counts too. An `ask` needn't name it, but leaves its call unfinished.
         unfinished = [call.get("name") for call in calls if not call.get("has_result")]
         for request in turn["response"].get("requests", ()):
             if answers.get(request["id"]) is False:
                 declined |= {(request.get("tool_call_id"), tool) for tool in (request.get("tool"), *unfinished)}
-    return (f"{name} ({counted(count, 'call')})" for name, count in counts.items())
+    return ", ".join(f"{name} ({counted(count, 'call')})" for name, count in (counts + unreported).items()) or "unknown"

@@ -2,16 +2,24 @@
 
 from __future__ import annotations
 
+import re
 from abc import ABC, abstractmethod
+from collections.abc import Iterable
 from typing import Any
 
 Path = tuple[str, ...]
 """The runtime's ``step_prefix``, and then the names of the enclosing steps and of the step."""
+_TOOL_STEP = re.compile(r"(?:^|/)tool ([^ :/]+)[^/]*/$")
 
 
 def text_of(path: Path) -> str:
     """Return a path as a JSON key. A step's key begins with that of the enclosing step."""
     return "".join([*path[:1], *(f"{name}/" for name in path[1:])])
+
+
+def tools_among(keys: Iterable[str]) -> list[str]:
+    """Return the tool's name for each of these steps that is a tool call. They are given as by ``text_of``."""
+    return [found[1] for found in map(_TOOL_STEP.search, keys) if found]
 
 
 def numbered_name(name: str, count: int) -> str:
