@@ -103,9 +103,9 @@ def request_of(item):
     return InputRequest("", "approval", tool=item.name, arguments=json.loads(item.arguments))
 
 
-def unhosted(first):
+def unhosted(first, **fixed):
     current.sessions.append(session := agents.SQLiteSession("ann"))
-    options = {"context": Customer(), "session": session, **getattr(first, "run_options", {})}
+    options = {"context": Customer(), "session": session, **getattr(first, "run_options", {}), **fixed}
     speaker, result = first, None
 
     async def take(turn):
@@ -241,6 +241,17 @@ def input_guardrails_beside_the_model(probe):
     return agent(
         probe, "a", ["Let me see.", call("look")], "Hi", input_guardrails=[guardrail], tools=[tool(probe, "look")]
     )
+
+
+@patterns.add("My bill?", "Solve x", "Solve y", unhosted=lambda triage: unhosted(triage, starting_agent=triage))
+def input_guardrails_after_handoffs(probe):
+    async def homework(_ctx, checked, given):
+        await probe.tool("homework", agent=checked.name, given=given)
+        return GuardrailFunctionOutput(None, "Solve" in str(given))
+
+    billing = agent(probe, "billing", call("transfer_to_refunds"), handoffs=[agent(probe, "refunds", "Hi", "x is 1")])
+    guardrail = agents.InputGuardrail(homework, run_in_parallel=False)
+    return agent(probe, "triage", call("transfer_to_billing"), handoffs=[billing], input_guardrails=[guardrail])
 
 
 @patterns.add("Secret?", "Hello")

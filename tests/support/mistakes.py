@@ -25,10 +25,9 @@ YIELDED_STORE = "store-yielded"
 IGNORED_EVENTS = "events-ignored"
 IMMOVABLE = "movable-ineffective"
 IDLE_HOSTS = "hosts-idle"
-SHARED_SESSION = "session-shared"
 SHARED_WORKFLOW = "workflow-shared"
 # No crash or partition causes these, so tools/chaos fails on them too.
-OF_DESIGN = (NOT_PERSISTED, IGNORED_EVENTS, IMMOVABLE, IDLE_HOSTS, SHARED_SESSION, COPIED_STORE, YIELDED_STORE)
+OF_DESIGN = (NOT_PERSISTED, IGNORED_EVENTS, IMMOVABLE, IDLE_HOSTS, COPIED_STORE, YIELDED_STORE)
 WARNINGS = (
     *OF_DESIGN,
     NO_SUBSCRIBERS,

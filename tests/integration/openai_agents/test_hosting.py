@@ -425,6 +425,32 @@ async def test_stopped_turn_keeps_nothing_unchecked(there, shop, kind):
     assert "paid" not in repr(await chat.history())
 
 
+def triage_of(shop, checked, *replies, is_guarded=True):
+    def policy(_ctx, _agent, given):
+        checked.append(given[-1]["content"])
+        return GuardrailFunctionOutput(None, checked[-1] == "Forbidden")
+
+    billing = shop.agent(*replies, name="billing", tools=[shop.tool(needs_approval=True)])
+    guardrails = [agents.InputGuardrail(policy)] if is_guarded else []
+    return shop.agent(call("transfer_to_billing"), handoffs=[billing], input_guardrails=guardrails)
+
+
+@pytest.mark.parametrize("was_guarded", [True, False])
+async def test_guardrail_checks_each_message_once_after_a_handoff_and_a_restart(
+    cluster, there, store, shop, was_guarded
+):
+    checked = []
+    chat = await chat_with(there, triage_of(shop, checked, "Hi", pay(), is_guarded=was_guarded))
+    await chat.send("Hello")
+    [request] = (await chat.send("Pay")).requests
+    await there.stop()
+
+    chat = await chat_with(await cluster.host(state=store), triage_of(shop, checked, "Paid"))
+    assert (await (await chat.answer({request.id: True})).result()).text == "Paid"
+    assert (await chat.send("Forbidden")).refusal == "policy"
+    assert (checked, shop.paid) == (["Hello", "Pay", "Forbidden"] if was_guarded else ["Forbidden"], [7])
+
+
 async def test_text_streams_once_the_input_guardrails_have_passed(there, shop):
     gate, parts = Gate(), []
     guardrail = agents.InputGuardrail(lambda *_: GuardrailFunctionOutput(None, False), run_in_parallel=False)
