@@ -72,12 +72,15 @@ class PersistedFields:
         return {PERSISTED: values} if values else {}
 
 
-async def migrate_without_fields(state: Any, convert: Callable[[Any], Awaitable[Any]]) -> Any:
-    """Convert a state, and carry its persisted fields over without showing them to ``convert``."""
-    if PERSISTED not in state:
+async def migrate_without_fields(
+    state: Any, convert: Callable[[Any], Awaitable[Any]], members: Collection[str] = (PERSISTED,)
+) -> Any:
+    """Convert a state, and carry these members over without showing them to ``convert``."""
+    hidden = {key: state[key] for key in members if key in state}
+    if not hidden:
         return await convert(state)
-    shown = {key: value for key, value in state.items() if key != PERSISTED}
-    return {**await convert(shown), PERSISTED: state[PERSISTED]}
+    shown = {key: value for key, value in state.items() if key not in hidden}
+    return {**await convert(shown), **hidden}
 
 
 def with_only_fields(state: Any, empty: Mapping[str, Any]) -> dict[str, Any] | None:

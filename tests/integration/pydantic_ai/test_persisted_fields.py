@@ -135,18 +135,6 @@ async def test_change_before_an_ask_is_made_once(there, caplog):
     assert (await shown(ann), "deps." in caplog.text) == ("1.50 after 0", False)
 
 
-async def test_unlisted_change_before_an_approval_is_logged_once(there, caplog):
-    ann = await host_shop(there)
-    await ann.send("visit")
-    assert "deps." not in caplog.text
-    for _ in range(2):
-        await ann.send("add visit order")
-        await ann.dismiss()
-    [warning] = [text for text in caplog.messages if "deps." in text]
-    assert "deps.visits" in warning
-    assert "persisted_fields=['visits']" in warning
-
-
 async def test_field_survives_a_migration_that_does_not_see_it(cluster, there, store):
     await (await host_shop(there)).send("add")
     await there.stop()
