@@ -41,6 +41,7 @@ __all__ = [
     "STATE_CLASS",
     "UNREPLAYABLE_MEMBERS",
     "PendingMessage",
+    "function_of",
     "has_output_validators",
     "has_system_prompt",
     "is_synchronous",
@@ -77,7 +78,7 @@ require_names(
     {
         Agent: "_output_validators _system_prompts _system_prompt_functions",
         FallbackModel: "_response_handlers" if _HAS_OLD_FALLBACK else "_predicates",
-        FunctionToolsetTool: "is_async",
+        FunctionToolsetTool: "call_func is_async",
         Hooks: "_registry",
         RunContext: "_emit_event",
         ToolManager: "resolve_deferred_tool_calls ctx failed_tools root_capability tools",
@@ -109,10 +110,20 @@ def registered_hooks(hooks: Hooks[Any], tool_name: str | None) -> Iterable[str]:
 
 def is_synchronous(ctx: RunContext[Any], tool_name: str) -> bool:
     """Return whether the tool runs in a thread."""
+    return not getattr(_tool_named(ctx, tool_name), "is_async", True)
+
+
+def function_of(ctx: RunContext[Any], tool_name: str) -> object:
+    """Return the application's function behind a tool; None if it is no function tool."""
+    call = getattr(_tool_named(ctx, tool_name), "call_func", None)
+    return getattr(getattr(call, "__self__", None), "function", None)
+
+
+def _tool_named(ctx: RunContext[Any], tool_name: str) -> object:
     tool: Any = ((ctx.tool_manager and ctx.tool_manager.tools) or {}).get(tool_name)
     while hasattr(tool, "source_tool"):  # of a combined toolset
         tool = tool.source_tool
-    return not getattr(tool, "is_async", True)
+    return tool
 
 
 def judges_responses(owner: Any) -> bool:

@@ -51,7 +51,7 @@ class ExchangeChanges:
             if "found_data" in change and not self._may_be_shared(change):
                 raise SerializationError(
                     f"a tool's change of {'.'.join(change['path'])} can't be stored until the request is answered:"
-                    f" {change['lost']}. Use dataclasses or models there, keep only an id, or make the attribute private"
+                    f" {change['lost']}. Use dataclasses or models, keep only an id, or make the attribute private"
                 )
         changed_objects.hold_for_replay()
         return {DEPS_CHANGES: changes} if changes else {}

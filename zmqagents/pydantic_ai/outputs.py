@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Iterator, Sequence
 from typing import Any, get_args
 
-from pydantic_ai import DeferredToolRequests, RunContext, TextOutput
+from pydantic_ai import DeferredToolRequests, NativeOutput, PromptedOutput, RunContext, TextOutput
 from pydantic_ai.capabilities import (
     AbstractCapability,
     HandleDeferredToolCalls,
@@ -62,8 +63,14 @@ def may_reject_text(ctx: RunContext[Any], output_type: Any) -> bool:
     """Return whether a validator, an output function or a hook sees the text before the caller of ``Agent.run``."""
     if ctx.agent is not None and has_output_validators(ctx.agent):
         return True
-    has_text_function = any(isinstance(member, TextOutput) for member in _members_of(output_type))
+    has_text_function = any(map(_passes_text_to_function, _members_of(output_type)))
     return has_text_function or any(map(_is_guard, capabilities_of(ctx.root_capability)))
+
+
+def _passes_text_to_function(output: Any) -> bool:
+    if isinstance(output, NativeOutput | PromptedOutput):
+        return any(map(inspect.isroutine, _members_of(output.outputs)))
+    return isinstance(output, TextOutput)
 
 
 def asks_again(request: ModelRequest) -> bool:

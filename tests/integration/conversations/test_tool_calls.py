@@ -517,7 +517,7 @@ async def test_each_skipped_call_is_logged_with_its_turn(there, caplog):
         assert caplog.text.count(f"{SKIPS_MAIL} in turn '{turn_id}' of shop/ann") == 1
 
 
-async def test_host_warns_of_each_tool_that_was_registered_before_it_was_marked(there, caplog):
+async def test_host_refuses_each_tool_that_was_registered_before_it_was_marked(there):
     agent, delegate = shops.pydantic_ai([]), shops.pydantic_ai([])
 
     @at_most_once
@@ -535,11 +535,45 @@ async def test_host_warns_of_each_tool_that_was_registered_before_it_was_marked(
     async def pass_on() -> str:
         return (await delegate.run("Send a fax.")).output
 
-    await host(there, agent, name="shop")
-    warning = "hosting 'shop': the tool {!r} may run twice despite @at_most_once: put that below the agent's decorator"
-    assert caplog.messages == [warning.format("mail"), warning.format("fax")]
+    with pytest.raises(TypeError, match=r"'mail' would run twice despite @at_most_once.*'fax' would") as refusal:
+        await host(there, agent, name="shop")
+    assert "pass_on" not in str(refusal.value)
 
 
-def test_decorator_refuses_a_frameworks_tool():
+async def test_swapped_tool_that_the_host_cannot_see_is_refused_before_it_runs(there):
+    toolset, sent = pytest.importorskip("pydantic_ai").FunctionToolset(), []
+
+    @at_most_once
+    @toolset.tool_plain
+    async def mail() -> None:
+        sent.append("mail")
+
+    chat = await chat_with(there, shops.pydantic_ai, options=lambda _: {"toolsets": [toolset]})
+    with pytest.raises(TypeError, match="'mail' would run twice"):
+        await chat.send(plan("mail", [call("mail")]))
+    assert not sent
+
+
+def look_up() -> str:
+    """Looks something up."""
+    return "found"
+
+
+async def test_function_may_serve_unmarked_if_its_wrapper_has_another_name(there):
+    await host(there, shops.pydantic_ai([at_most_once(look_up)]), name="careful")
+    chat = await chat_with(there, shops.pydantic_ai, look_up)
+    assert (await chat.send(plan("look", [call("look_up")]))).text == "Heard look"
+
+
+@pytest.mark.parametrize(
+    ("module", "decorator"),
+    [
+        ("pydantic_ai", "Tool"),
+        ("agents", "function_tool"),
+        ("langchain_core.tools", "tool"),
+        ("agent_framework", "tool"),
+    ],
+)
+def test_decorator_refuses_a_frameworks_tool(module, decorator):
     with pytest.raises(TypeError, match="directly above the def"):
-        at_most_once(pytest.importorskip("pydantic_ai").Tool(script.refund))
+        at_most_once(getattr(pytest.importorskip(module), decorator)(look_up))

@@ -1,23 +1,20 @@
-"""An ``options`` function that yields: its clean-up, its errors, and the warning of uncommitted writes."""
+"""An ``options`` function that yields: its clean-up and its errors."""
 
 import asyncio
-from contextlib import asynccontextmanager, contextmanager, nullcontext
+from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass
 from functools import partial
 
 import anyio
 import pytest
-from sqlalchemy import create_engine, insert, text
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from tests.integration.conversations import shops
 from tests.integration.conversations.conformance.script import Log, call, plan
 from tests.integration.conversations.plain import KeepingAdapter
 from tests.integration.conversations.shops import as_job
 from tests.support.clusters import eventually, within
-from zmqagents import JobError, Retry, current_user
-from zmqagents.conversations import Conversation, ToolCall, ToolResult, ask, current_turn, host
+from zmqagents import Retry, current_user
+from zmqagents.conversations import Conversation, ToolCall, ask, current_turn, host
 
 pytestmark = pytest.mark.integration
 
@@ -147,24 +144,6 @@ async def test_connection_that_fails_in_the_replay_for_keeping_fails_only_that(h
     assert entries == [("ann", "u1")] * 3
 
 
-class Base(DeclarativeBase):
-    pass
-
-
-class Credit(Base):
-    __tablename__ = "credit"
-    id: Mapped[int] = mapped_column(primary_key=True)
-
-
-@pytest.fixture
-def db():
-    engine = create_engine("sqlite://")
-    Base.metadata.create_all(engine)
-    with Session(engine) as session:
-        yield session
-    engine.dispose()
-
-
 @pytest.fixture(params=[*shops.FRAMEWORKS, shops.openai_agents, shops.agentchat_team, shops.workflow])
 def build(request, tmp_path, monkeypatch):
     monkeypatch.setattr(Log, "folder", tmp_path)
@@ -224,78 +203,3 @@ async def test_retry_after_a_lost_connection_repeats_only_the_cut_off_tool(runti
     response = await within(as_job(Conversation(runtime, "shop", "ann"), message, retry=retry))
 
     assert (response.text, calls) == ("Heard hi <a> <b>", ["a1", "b1", "b2"])
-
-
-@dataclass(slots=True)
-class Deps:
-    db: Session
-
-
-WRITES = {
-    "add": lambda db: db.add(Credit()),
-    "flush": lambda db: (db.add(Credit()), db.flush()),
-    "statement": lambda db: db.execute(insert(Credit)),
-    "text": lambda db: db.execute(text(" INSERT INTO credit VALUES (1)")),
-}
-
-
-@pytest.mark.parametrize("commits", ["never", "in the tool", "in the clean-up", "automatically"])
-async def test_answer_stops_if_the_pause_has_rolled_back_a_finished_tools_writes(hosted, db, commits):
-    async def pay(turn):
-        await turn.emit(ToolCall("1", "pay"))
-        if commits == "automatically":
-            db.connection(execution_options={"isolation_level": "AUTOCOMMIT"})
-        WRITES["statement"](db)
-        if commits == "in the tool":
-            db.commit()
-        await turn.emit(ToolResult("1", "pay"))
-
-    async def respond(turn):
-        await turn.step("pay", partial(pay, turn))
-        return await ask("Sure?")
-
-    def options(_turn):
-        try:
-            yield {"deps": Deps(db)}
-        finally:
-            (db.commit if commits == "in the clean-up" else db.rollback)()
-
-    ann = await hosted(respond, options=options)
-    [request] = (await ann.send("go")).requests
-    is_lost = db.get(Credit, 1) is None
-    assert is_lost == (commits == "never")
-    with pytest.raises(JobError, match="rolled back") if is_lost else nullcontext():
-        await ann.send(answers={request.id: "yes"})
-
-
-@pytest.mark.parametrize(
-    ("events", "warns"),
-    [
-        *((f"+a {write} -a ask", True) for write in WRITES),
-        ("+a +b flush -a ask", True),
-        ("flush", True),
-        ("+a flush commit read -a", False),
-        ("+a +b flush -a commit -b", False),
-        ("+a flush ask", False),
-    ],
-)
-async def test_job_warns_of_a_tool_that_finishes_with_uncommitted_writes(hosted, db, events, warns):
-    actions = {**WRITES, "commit": Session.commit, "read": lambda db: db.get(Credit, 1)}
-
-    async def respond(turn):
-        for event in events.split():
-            if event in actions:
-                actions[event](db)
-            elif event == "ask":
-                await ask("Sure?")
-            else:
-                await turn.emit((ToolCall if event[0] == "+" else ToolResult)(event[1], "pay"))
-        return "done"
-
-    def options(turn):
-        yield {"deps": Deps(db)}
-
-    turn = await (await hosted(respond, options=options)).submit("go")
-    await turn.result()
-
-    assert ("commit in the tool" in str((await (await turn.job()).status()).warnings)) == warns

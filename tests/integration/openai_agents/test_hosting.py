@@ -425,6 +425,26 @@ async def test_stopped_turn_keeps_nothing_unchecked(there, shop, kind):
     assert "paid" not in repr(await chat.history())
 
 
+@pytest.mark.parametrize("needs_approval", [False, True])
+async def test_reader_gets_a_tools_result_once_if_that_is_the_answer(there, shop, needs_approval):
+    tools = [shop.tool(needs_approval=needs_approval)]
+    chat = await chat_with(there, shop.agent(["Paying. ", pay()], tools=tools, tool_use_behavior="stop_on_first_tool"))
+    *parts, response = [part async for part in chat.stream("Pay")]
+    for request in response.requests:
+        parts += [part.message async for part in (await chat.answer({request.id: True})).parts()]
+    assert "".join(part.text for part in parts if isinstance(part, TextDelta)) == "Paying. paid 7"
+    assert (await outlines(chat))[-1][-2:] == ["pay: paid 7", "paid 7"]
+
+
+async def test_approved_tool_finds_the_context_as_the_earlier_ones_left_it(there, shop):
+    agent = shop.agent(pay(1), pay(2), tools=[shop.tool(needs_approval=True)])
+    chat = await chat_with(there, agent, options=lambda _: {"context": Cart()})
+    response = await chat.send("Pay")
+    while response.requests:
+        response = await chat.send(answers={response.requests[0].id: True})
+    assert shop.requests[-1]["instructions"] == str(Cart([1, 2], visits=2))
+
+
 def triage_of(shop, checked, *replies, is_guarded=True):
     def policy(_ctx, _agent, given):
         checked.append(given[-1]["content"])

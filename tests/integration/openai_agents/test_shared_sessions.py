@@ -59,7 +59,7 @@ class ScopedSession(OwnSession):
 
 
 def refused_if(is_refused):
-    return pytest.raises(TypeError, match="'clerk' .* another user or conversation") if is_refused else nullcontext()
+    return pytest.raises(TypeError, match="'clerk' has the messages of another") if is_refused else nullcontext()
 
 
 @pytest.mark.parametrize(

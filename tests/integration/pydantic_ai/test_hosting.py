@@ -4,7 +4,9 @@ import asyncio
 import json
 import runpy
 from dataclasses import dataclass, field
+from functools import partial
 
+import httpx
 import pytest
 from pydantic import BaseModel
 from pydantic_ai import (
@@ -14,21 +16,25 @@ from pydantic_ai import (
     DeferredToolRequests,
     DeferredToolResults,
     ModelRetry,
+    PromptedOutput,
     RunContext,
     Tool,
+    ToolOutput,
     ToolReturn,
 )
 from pydantic_ai.capabilities import HandleDeferredToolCalls, Hooks, ProcessEventStream, ProcessHistory
-from pydantic_ai.exceptions import ModelAPIError, ToolFailed, UnexpectedModelBehavior
+from pydantic_ai.exceptions import ModelAPIError, SkipModelRequest, ToolFailed, UnexpectedModelBehavior
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.models.test import TestModel as AutomaticModel
 from pydantic_ai.usage import RequestUsage
 
+from tests.integration.conversations.histories import outlines
 from tests.support.clusters import eventually, within
 from zmqagents import Retry, step, wait_for_signal
 from zmqagents.conversations import Conversation, File, TextDelta, ToolResult, Usage, host
+from zmqagents.http import create_app
 from zmqagents.pydantic_ai import PydanticAIAdapter, compat
 from zmqagents.pydantic_ai.records import dump_message
 
@@ -85,6 +91,69 @@ async def test_model_that_cannot_stream_sends_its_text_as_one_part(hosted):
     chat = await hosted(Agent(FallbackModel(scripted("Hello there")[0])))
     part, response = [part async for part in chat.stream("Hi")]
     assert (part, response.text) == (TextDelta("Hello there"), "Hello there")
+
+
+def total(number: int) -> str:
+    return f"Total: {number}"
+
+
+def validated(model):
+    agent = Agent(model)
+    agent.output_validator(lambda text: total(len(text)))
+    return agent
+
+
+def from_cache(ctx, request_context):
+    raise SkipModelRequest(ModelResponse([TextPart("Total: 7")]))
+
+
+TOTAL = ToolCallPart("final_result", {"number": 7})
+
+
+@pytest.mark.parametrize(
+    ("build", "reply", "streamed"),
+    [
+        (partial(Agent, output_type=total), TOTAL, "Total: 7"),
+        (partial(Agent, output_type=total), [TextPart("Adding. "), TOTAL], "Adding. Total: 7"),
+        (partial(Agent, output_type=total), [TextPart("Total: 7"), TOTAL], "Total: 7"),
+        (
+            partial(Agent, output_type=ToolOutput(str)),
+            ToolCallPart("final_result", {"response": "Total: 7"}),
+            "Total: 7",
+        ),
+        (partial(Agent, output_type=PromptedOutput(total)), '{"number": 7}', "Total: 7"),
+        (partial(Agent, capabilities=[Hooks(before_model_request=from_cache)]), "", "Total: 7"),
+        (validated, "1 2 3 4", "Total: 7"),
+        (
+            partial(Agent, output_type=Order, capabilities=[Hooks(after_run=lambda ctx, result: result)]),
+            [TextPart("Total: 7"), TOTAL],
+            "Total: 7",
+        ),
+    ],
+)
+async def test_reader_gets_an_answer_once_whoever_has_written_it(hosted, build, reply, streamed):
+    chat = await hosted(build(scripted(reply, reply)[0]))
+    parts = [part async for part in chat.stream("Hi")]
+    submitted = [part.message async for part in (await chat.submit("Hi")).parts()]
+    for read in (parts, submitted):
+        assert "".join(part.text for part in read if isinstance(part, TextDelta)) == streamed
+    assert await outlines(chat) == [["Total: 7"]] * 2
+
+
+@pytest.mark.parametrize("reply", [TOTAL, [TextPart("Adding. "), TOTAL]])
+async def test_page_shows_an_output_functions_answer_once(there, reply):
+    await host(there, Agent(scripted(reply)[0], output_type=total), name="shop")
+    app = create_app(there, conversations=["shop"], authenticate=lambda _: "ann")
+    run = {"threadId": "c", "runId": "r", "messages": [{"id": "m", "role": "user", "content": "Hi"}]}
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://localhost") as client:
+        lines = (await client.post("/ag-ui/shop", json=run)).text.splitlines()
+    shown = ""
+    for event in (json.loads(line.removeprefix("data:")) for line in lines if line.startswith("data:")):
+        if event["type"] == "MESSAGES_SNAPSHOT":
+            shown = "".join(message["content"] for message in event["messages"] if message["role"] == "assistant")
+        elif event["type"] == "TEXT_MESSAGE_CONTENT":
+            shown += event["delta"]
+    assert shown.count("Total: 7") == 1
 
 
 async def test_output_tool_yields_json_and_is_no_tool_call(hosted):

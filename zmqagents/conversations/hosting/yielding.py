@@ -22,11 +22,12 @@ from contextlib import (
     contextmanager,
     suppress,
 )
+from contextvars import Context, copy_context
 from typing import Any
 
 from zmqagents._logging import Log
 from zmqagents.conversations.context import TurnContext
-from zmqagents.conversations.hosting.uncommitted import SessionWatcher, sessions_in
+from zmqagents.conversations.hosting.uncommitted import SessionGuard, sessions_in
 from zmqagents.conversations.turn import TurnToken
 from zmqagents.runtime.api.serialization import members_of
 
@@ -48,13 +49,14 @@ async def run_with[T](returned: Any, turn: TurnContext, work: Callable[[], Await
     try:
         async with AsyncExitStack() as stack:
             around_cleanup = stack.enter_context(ExitStack())
+            variables = copy_context()
             options = await _enter(stack, returned)
             try:
                 turn.options = _checked(options, turn)
-                for session in sessions_in(options):
-                    watcher = SessionWatcher(session, turn)
-                    around_cleanup.enter_context(watcher.following_commits())
-                    stack.enter_context(watcher.watching())
+                if sessions := _sessions_from(options, variables):
+                    guard = SessionGuard(sessions, turn.recording)
+                    around_cleanup.enter_context(guard.listening())
+                    stack.enter_context(guard.guarding())
                 return await work()
             except BaseException as error:
                 errors.append(error)
@@ -74,6 +76,12 @@ async def _enter(stack: AsyncExitStack, returned: Any) -> Any:
     if isinstance(returned, AbstractAsyncContextManager):
         return await stack.enter_async_context(returned)
     return stack.enter_context(contextmanager(lambda: returned)() if isinstance(returned, Generator) else returned)
+
+
+def _sessions_from(options: object, earlier: Context) -> list[Any]:
+    """Return the SQLAlchemy sessions in the options, and in the context variables that their function has set."""
+    values = [value for variable, value in copy_context().items() if earlier.get(variable) is not value]
+    return [session for value in (options, *values) for session in sessions_in(value)]
 
 
 def _checked(options: object, turn: TurnContext) -> Mapping[str, Any]:

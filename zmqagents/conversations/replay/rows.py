@@ -9,8 +9,8 @@ code that raises, perhaps just after a tool has committed. So only an object's c
 from __future__ import annotations
 
 import sys
-from collections.abc import Collection, Mapping
-from typing import Any, NamedTuple
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from typing import Any, NamedTuple, Protocol
 
 ROW_REMEDY = "the database may have it already; commit or save a row in the tool that changes it"
 
@@ -31,6 +31,19 @@ class RowState(NamedTuple):
     def is_committed(self, name: str) -> bool:
         """Return whether the database is known to have this attribute's value."""
         return self.uncommitted is not None and name in self.mapped and name not in self.uncommitted
+
+
+class WriteGuard(Protocol):
+    """Keeps a call from being recorded while it has uncommitted writes, which no replay would make again."""
+
+    async def run[T](self, subject: str, function: Callable[[], Awaitable[T]], is_failure: Callable[[T], bool]) -> T:
+        """Make a call, such as ``"tool pay"``. Fails the turn if it succeeds and leaves a write uncommitted."""
+
+    def begin(self, key: object, subject: str, is_current: Callable[[], bool]) -> None:
+        """Note the start of a call that ``run`` can't wrap. ``is_current`` says whether its caller is inside it."""
+
+    def end(self, key: object, *, is_finished: bool) -> Exception | None:
+        """Note the end of such a call. Returns the error with which the turn must fail instead of recording it."""
 
 
 def row_of(value: Any) -> RowState | None:
