@@ -554,6 +554,15 @@ async def test_swapped_tool_that_the_host_cannot_see_is_refused_before_it_runs(t
     assert not sent
 
 
+async def test_agent_may_have_a_function_with_and_without_its_mark(there):
+    async def mail() -> str:
+        return "<sent>"
+
+    once = pytest.importorskip("pydantic_ai").Tool(at_most_once(mail), name="once")
+    chat = await chat_with(there, shops.pydantic_ai, mail, once)
+    assert (await chat.send(plan("hi", [call("mail"), call("once")]))).text == "Heard hi <sent> <sent>"
+
+
 def look_up() -> str:
     """Looks something up."""
     return "found"

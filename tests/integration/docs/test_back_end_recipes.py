@@ -1,6 +1,7 @@
 """The recipes for back ends, with a real MCP server and PostgreSQL connections that fail."""
 
 import asyncio
+from contextlib import nullcontext
 from functools import partial
 
 import psycopg
@@ -11,7 +12,7 @@ from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from tests.integration.conversations import shops
 from tests.integration.conversations.conformance.script import Log, call, plan
 from tests.integration.conversations.shops import as_job
-from tests.integration.conversations.test_yielding_options import Credit
+from tests.integration.conversations.test_uncommitted_writes import Credit
 from tests.integration.docs.test_conversation_guides import run_block
 from tests.support.clusters import eventually, within
 from tests.support.mcp_shop import mcp_shop
@@ -33,7 +34,7 @@ def logs(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("commits", [True, False])
-async def test_yielded_session_is_closed_and_a_missing_commit_is_reported(runtime, tmp_path, commits):
+async def test_yielded_session_is_closed_and_a_missing_commit_is_refused(runtime, tmp_path, commits):
     from pydantic_ai import RunContext
 
     async def credit(ctx: RunContext) -> str:
@@ -46,13 +47,13 @@ async def test_yielded_session_is_closed_and_a_missing_commit_is_reported(runtim
         await connection.run_sync(Credit.metadata.create_all)
     names = await run_block("back-end.md", 'yield {"deps": db}', Session=async_sessionmaker(engine))
     await host(runtime, shops.pydantic_ai([credit]), name="shop", options=names["options"])
-    turn = await Conversation(runtime, "shop", "ann").submit(plan("a", [call("credit")]))
-    await turn.result()
+    turn = await Conversation(runtime, "shop", "ann").submit(plan("a", [call("credit")]), retry=Retry(attempts=1))
+    with nullcontext() if commits else pytest.raises(RuntimeError, match="without committing"):
+        await turn.result()
     checked_out = engine.pool.checkedout()
     await engine.dispose()
 
     assert checked_out == 0
-    assert ("commit in the tool" in str((await (await turn.job()).status()).warnings)) != commits
 
 
 @pytest.fixture
