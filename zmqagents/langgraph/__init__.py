@@ -7,7 +7,7 @@ of that. ``TranscriptChannel`` is not supported. An in-place edit of the state i
 subgraphs and the keys that use a ``DeltaChannel``.
 
 **Options.** The host's ``options`` can return ``context``, ``config``, ``interrupt_before`` and ``interrupt_after``.
-Without a ``context``, the graph gets the defaults of its ``context_schema``, or None if that has required fields.
+Without a ``context``, the graph gets None, even if its ``context_schema`` has defaults.
 
 **Keys of HTTP clients.** If a client's ``data`` has a state key that ``input_keys`` omits, the item stays in the text
 of the message, and the host logs that once. In a graph without ``messages``, it fails the turn, if ``input_keys`` is

@@ -1,4 +1,4 @@
-"""What a graph gets without options: its context's defaults, and models that stream."""
+"""What a graph gets without options: no context, and models that stream."""
 
 import re
 from contextlib import asynccontextmanager
@@ -32,22 +32,6 @@ class Loose(TypedDict, total=False):
     tone: str
 
 
-@dataclass
-class RequiringRecord:
-    user_id: str
-
-
-class RequiringModel(BaseModel):
-    user_id: str
-
-
-class RequiringDict(TypedDict):
-    user_id: str
-
-
-REQUIRING = [RequiringRecord, RequiringModel, RequiringDict]
-
-
 def saying(schema, read=repr):
     def say(state, runtime):
         return {"messages": [("ai", read(runtime.context))]}
@@ -56,27 +40,16 @@ def saying(schema, read=repr):
 
 
 @pytest.mark.parametrize("schema", [Record, Validated, Loose])
-async def test_context_has_the_defaults_of_its_schema_and_nothing_from_the_caller(hosted, caplog, schema):
-    chat = await hosted(saying(schema))
-    assert [(await chat.send("Hi", context={"tone": "rude"})).text for _ in range(2)] == [repr(schema())] * 2
-    assert caplog.text.count(f"the defaults of {schema.__name__}") == 1
+async def test_context_is_none_as_unhosted_whatever_the_caller_sends(hosted, schema):
+    unhosted = await saying(schema).ainvoke({"messages": "Hi"})
+    response = await (await hosted(saying(schema))).send("Hi", context={"tone": "rude"})
+    assert response.text == unhosted["messages"][-1].text == "None"
 
 
-async def test_options_can_keep_the_context_none(hosted, caplog):
-    chat = await hosted(saying(Record), options=lambda turn: {"context": None})
-    assert (await chat.send("Hi")).text == "None"
-    assert "defaults" not in caplog.text
-
-
-@pytest.mark.parametrize("schema", REQUIRING)
-async def test_graph_that_copes_without_its_required_context_runs(hosted, schema):
-    assert (await (await hosted(saying(schema))).send("Hi")).text == "None"
-
-
-@pytest.mark.parametrize("schema", REQUIRING)
-async def test_error_for_a_missing_context_names_its_required_field_and_the_option(hosted, schema):
-    chat = await hosted(saying(schema, lambda context: context["user_id"] if schema is RequiringDict else context.id))
-    with pytest.raises((AttributeError, TypeError), match=r"(?s)runtime\.context is None.*user_id.*options="):
+@pytest.mark.parametrize("schema", [Record, Loose])
+async def test_error_for_a_missing_context_names_the_option(hosted, schema):
+    chat = await hosted(saying(schema, lambda context: context["tone"] if schema is Loose else context.tone))
+    with pytest.raises((AttributeError, TypeError), match=rf"runtime\.context is None.*options=.*{schema.__name__}"):
         await chat.send("Hi")
 
 
