@@ -13,12 +13,9 @@ from __future__ import annotations
 import re
 from uuid import UUID
 
-from zmqagents._logging import Log
 from zmqagents.http.problems import ProblemError
 from zmqagents.runtime.api.client import validation
 from zmqagents.runtime.api.users import User, is_user_key, user_prefix
-
-logger = Log()
 
 USER = "zmqagents.user"
 """The member of the ASGI scope that holds the user's id; None without authentication."""
@@ -40,6 +37,9 @@ def user_key(user: User | str | int | UUID | None, key: str) -> str:
         user: What ``authenticate`` returns; None for an app without it. A number or a UUID stands for its text.
         key: The key or id in the URL.
 
+    Raises:
+        TypeError: ``user`` is any other object, such as a database's row.
+
     Note:
         A tool sees this key in ``current_turn().conversation``. For the id in the URL, use
         ``current_turn().conversation.removeprefix(user_key(current_user(), ""))``.
@@ -47,20 +47,9 @@ def user_key(user: User | str | int | UUID | None, key: str) -> str:
     if user is None:
         return key
     validation.check("key", key, str, "a string, as in the URL; for a row's id, str(row.id)")
-    return user_prefix(_id_of(user)) + key
-
-
-def _id_of(user: object) -> str:
-    if not isinstance(user, User | str | int | UUID):  # such as an ORM's row; not refused, since its text may be the id
-        class_name = type(user).__qualname__
-        logger.warn_once(
-            "user-id-converted",
-            class_name,
-            "user_key() was given a %s, and uses its str() as the user's id. If `authenticate` returns a different id,"
-            " that user can't reach the conversation. Pass the id itself",
-            class_name,
-        )
-    return str(user)
+    if not isinstance(user, User | str | int | UUID):  # two rows of an ORM may have the same text
+        raise TypeError(f"user_key() takes a user's id, not a {type(user).__qualname__}: pass the id, such as user.id")
+    return user_prefix(str(user)) + key
 
 
 def key_for(user_id: str | None, what: str, text: str) -> str:

@@ -31,6 +31,7 @@ from zmqagents.http.settings import AppSettings, Authenticate
 from zmqagents.http.shares import UserShares
 from zmqagents.http.tracing import traced
 from zmqagents.http.turns import ConversationService
+from zmqagents.http.upgrades import asking_hosts
 from zmqagents.http.users import UserRoutes
 from zmqagents.runtime.api.client import ZmqAgentRuntime
 from zmqagents.runtime.api.jobs import Retry
@@ -148,6 +149,7 @@ def assemble(
         *([_cors(settings.allowed_origins)] if settings.allowed_origins else ()),
         Middleware(traced, runtime),
         Middleware(RequestGuard, settings, shares, refuse),
+        Middleware(asking_hosts, runtime),
     ]
     app = Starlette(routes=routes, middleware=middleware, exception_handlers={HTTPException: _routing_problem})
     app.router.redirect_slashes = False

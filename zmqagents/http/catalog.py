@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property
 from typing import Any, NoReturn
@@ -10,6 +11,7 @@ from typing import Any, NoReturn
 from jsonschema_rs import Draft202012Validator, ValidationError
 
 from zmqagents._tasks import create_task
+from zmqagents.conversations.turn import CONVERSATION_KEYWORD
 from zmqagents.http.bodies import invalid_field
 from zmqagents.http.problems import ProblemError
 from zmqagents.runtime.api.client import MessageSchemas, Schema, TypeSchemas, ZmqAgentRuntime, internals_of
@@ -63,6 +65,15 @@ def _most_specific(error: Any) -> Any:
     return max(causes, key=lambda cause: (len(cause.instance_path), not hasattr(cause.kind, "types")), default=error)
 
 
+def _is_hosted(messages: dict[str, ServedMessage]) -> bool:
+    return any(served.schemas.message.get(CONVERSATION_KEYWORD) for served in messages.values())
+
+
+def hosted_agent_problem() -> ProblemError:
+    """Return the refusal of a hosted agent under /agents, where its jobs would show what conversations hide."""
+    return ProblemError("forbidden", "this is a hosted agent: serve it with --conversation or conversations= instead")
+
+
 class MessageCatalog:
     """Retains a type's last schemas while it has no host, so that a server with a store still accepts jobs."""
 
@@ -76,8 +87,25 @@ class MessageCatalog:
     async def messages_of(self, agent_type: str) -> dict[str, ServedMessage]:
         """Return an agent type's messages by type name.
 
-        Raises what ``message_schemas`` does, unless the type was described before.
+        Raises ProblemError for a hosted agent, and what ``message_schemas`` does unless the type was described before.
         """
+        messages = await self._described(agent_type)
+        if _is_hosted(messages):
+            raise hosted_agent_problem()
+        return messages
+
+    async def check_not_hosted(self, agent_type: str) -> None:
+        """Raise ProblemError if the type is known to be that of a hosted agent. Its jobs need no running host."""
+        messages: dict[str, ServedMessage] = {}
+        if agent_type in self._known:
+            messages = self._known[agent_type][1]
+        elif self._hosts_of(agent_type):
+            with suppress(Exception):  # a host that can't describe its messages can still run jobs
+                messages = await self._described(agent_type)
+        if _is_hosted(messages):
+            raise hosted_agent_problem()
+
+    async def _described(self, agent_type: str) -> dict[str, ServedMessage]:
         hosts = self._hosts_of(agent_type)
         if hosts and hosts == self._described_by.get(agent_type):  # no host has come or gone since
             return self._known[agent_type][1]

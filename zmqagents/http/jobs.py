@@ -73,14 +73,14 @@ async def state_of(job: Job | SubmittedTurn) -> JobState | None:
         return None
 
 
-async def document_of(job: Job, read: Callable[[UnknownPayload], Any]) -> JobDocument:
+async def document_of(job: Job, read: Callable[[Job, UnknownPayload], Awaitable[Any]]) -> JobDocument:
     """Return the job's document with its outcome. ``read`` converts its result."""
     status, result = await job.raw()._outcome()  # noqa: SLF001
     document = summary_of(job.id, status)
     if isinstance(result, Exception):
         document.error = job_problem(result, job, status).document()
     elif result is not None:
-        document.response = read(result)
+        document.response = await read(job, result)
     return document
 
 

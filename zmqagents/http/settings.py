@@ -12,6 +12,7 @@ from starlette.requests import Request
 
 from zmqagents._secrets import quoted
 from zmqagents.config import check_number
+from zmqagents.conversations.turn import agent_type
 from zmqagents.errors import ConfigError
 from zmqagents.runtime.api.jobs import Retry
 from zmqagents.runtime.api.users import User
@@ -59,6 +60,9 @@ class AppSettings:
             for value in values:
                 if not (isinstance(value, str) and re.fullmatch(form, value)):
                     raise ConfigError(f"{name} has {quoted(value)}: write {advice}")
+        for name in self.conversations:
+            if agent_type(name) in self.agents:
+                raise ConfigError(f"{name!r} is a hosted agent: remove it from agents= (--agent), which hides nothing")
         if self.authenticate is not None and not callable(self.authenticate):
             raise ConfigError("authenticate: write a function that takes a request and returns a user id or None")
         if "*" in self.allowed_origins and self.authenticate is None:

@@ -1,17 +1,35 @@
 """Hosts compiled LangGraph graphs. ``zmqagents.conversations.host`` selects this adapter automatically for a graph.
 
-**Checkpoints.** Of the graph's own checkpointer, only ``serde`` is used, and only for the graph's own values. So an
-``EncryptedSerializer`` leaves the history, the title, attached files and the turns' jobs readable, and ``host`` warns
-of that. ``TranscriptChannel`` is not supported. An in-place edit of the state is persisted, as with
-``durability="exit"``, but a retry loses it. The host's ``migrate`` gets the graph's state as a dictionary, without
-subgraphs and the keys that use a ``DeltaChannel``.
+**Checkpoints.** Of the graph's own checkpointer, only ``serde`` is used, and only for the graph's own values.
+``TranscriptChannel`` is not supported. An in-place edit of the state is persisted, as with ``durability="exit"``, but a
+retry loses it. The host's ``migrate`` gets the graph's state as a dictionary, without subgraphs and the keys that use a
+``DeltaChannel``.
+
+Without a state store, ``host`` refuses any checkpointer but an ``InMemorySaver``, a subclass that doesn't override
+``put`` or ``aput``, or a wrapper that holds nothing else. With a store, it refuses an ``EncryptedSerializer``, which
+would leave the history, the title, attached files and the turns' jobs readable. Conversations that are already stored
+with one still need it. Keep it for them, and accept the plain text with ``host(..., adapter=Accepting)``::
+
+    class Accepting(LangGraphAdapter):
+        def lost_guarantee(self, *, has_store):
+            return None
+
+**Inner threads.** If a turn calls a graph with its own checkpointer and ``thread_id``, each checkpoint names the turn's
+user and conversation, as digests in its metadata. A turn that shares neither gets a ``TypeError`` when it reads one. A
+checkpoint that was written outside a turn has no owner. An agent of another framework has this protection only if
+LangGraph is imported before ``host`` is called.
 
 **Options.** The host's ``options`` can return ``context``, ``config``, ``interrupt_before`` and ``interrupt_after``.
-Without a ``context``, the graph gets None, even if its ``context_schema`` has defaults.
+Without a ``context``, the graph gets None, even if its ``context_schema`` has defaults. The run that resumes an
+``interrupt`` gets the exchange's changes to the context, except where ``options`` returns another value than before. If
+changed data can't be stored, the turn fails before its request opens.
 
-**Keys of HTTP clients.** If a client's ``data`` has a state key that ``input_keys`` omits, the item stays in the text
-of the message, and the host logs that once. In a graph without ``messages``, it fails the turn, if ``input_keys`` is
-set. For a ``response_format``, ``output_keys`` takes the names of its fields, or ``"structured_response"`` for all.
+**Keys of HTTP clients.** If a client's ``data`` has a state key that it may not set, the item stays in the text of the
+message, and the host logs that once. In a graph without ``messages``, it fails the turn. The schemas that
+``create_agent`` generates declare nothing. The argument and the result of an ``@entrypoint``, and an output that an
+override of ``response_of`` builds, are public unless ``input_keys`` or ``output_keys`` narrow them. For a
+``response_format``, ``output_keys`` takes the names of its fields, or ``"structured_response"`` for all. Lists that you
+pass also apply under ``zmqagents dev``.
 
 **Requests.** If an ``interrupt`` has a ``response_schema`` other than ``bool``, its request's ``arguments`` have
 ``value`` and ``response_schema``. The ``arguments`` of a breakpoint's request are the pending tool calls.
@@ -22,7 +40,8 @@ its ``data``. If a streaming model reports no tokens, the host warns; ``host(...
 If the stream of an invoked model ends inside a tool's arguments, the call is in ``invalid_tool_calls``, as without a
 stream. That also holds with ``streaming=True``, but not in a thread that lacks the node's context variables. A node
 that calls ``stream`` itself gets LangChain's chunks, whose sum completes the arguments, so it must check for the
-model's token limit.
+model's token limit. The texts of the history that follow the last streamed one, such as an answer that a node has
+written, stream whole when the graph ends or is interrupted.
 
 **History.** A turn's texts are the agent messages that the root graph's ``messages`` has gained, by id.
 

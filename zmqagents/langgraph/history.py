@@ -32,8 +32,9 @@ from typing import Any
 from langchain_core.messages import BaseMessage
 from langgraph.constants import START
 
-from zmqagents.conversations import TurnContext, TurnResponse
-from zmqagents.conversations.history.message_log import StoredMessage
+from zmqagents.conversations import TextDelta, TurnContext, TurnResponse
+from zmqagents.conversations.history.message_log import StoredMessage, is_same_text
+from zmqagents.conversations.messages import TextEdit
 from zmqagents.langgraph.logging_saver import SubgraphRun
 from zmqagents.langgraph.messages import (
     as_message,
@@ -153,6 +154,33 @@ def record_texts(
             " text: if the graph writes its answers to other keys, pass keep_streamed=True to host()",
             name="streamed-text-withdrawn",
         )
+
+
+def streamed_texts(turn: TurnContext, rewritten: Collection[str]) -> list[str]:
+    """Return the texts that readers have got. Call it before ``record_texts``, which makes them indistinguishable."""
+    texts = (message for message in turn.messages.within() if message["kind"] == "text")
+    return [message["text"] for message in texts if not message.get("internal") and message["text"] not in rewritten]
+
+
+async def stream_the_rest(turn: TurnContext, streamed: Sequence[str]) -> None:
+    """Stream the recorded texts that follow the last streamed one. An earlier one would arrive after the answer.
+
+    They can't stream when they are written, since a later node, such as a guardrail, may withdraw them.
+    """
+    rest: list[StoredMessage] = []
+    for message in turn.messages.within():
+        if message["kind"] != "text" or message.get("internal"):
+            continue
+        if any(is_same_text(message, text) for text in (*streamed, "".join(streamed))):  # a node may join its models'
+            rest.clear()
+        else:
+            rest.append(message)
+    for message in rest:
+        source, text = message["source"], message["text"]
+        if source:
+            await turn.emit(TextDelta("", source))
+        await turn.emit(TextDelta(text, source))
+        await turn.emit(TextEdit(source=source, old=text))  # the history has it already, in its position
 
 
 def _has_text(messages: Iterable[StoredMessage]) -> bool:

@@ -40,6 +40,8 @@ def values_in(graph: Graph, state: Any, keys: Collection[str]) -> dict[str, Any]
 
 def with_client_state(graph: Graph, given: Any, turn: TurnContext) -> Any:
     """Return the graph's input, or its resumption, with the values that the client has changed."""
+    if turn.shared_keys and not turn.is_trusted and isinstance(turn.input.data, dict):  # it may set them too
+        validated(graph, {key: value for key, value in turn.input.data.items() if key in turn.shared_keys})
     values = validated(graph, copied(turn.client_state)) if turn.client_state else {}
     if ignored := sorted(turn.client_state.keys() - values.keys()):
         turn.warn_once(

@@ -38,7 +38,7 @@ async def worker(cluster, store):
 def served(worker, serve):
     async def served(agent, **options):
         await host(worker, agent, name="support", **options)
-        return await serve(worker, agents=["support"])
+        return await serve(worker)
 
     return served
 
@@ -138,16 +138,16 @@ class Filled(Form):
 
 async def test_graph_without_messages_takes_every_input_key_but_no_other(served):
     builder = StateGraph(Filled, input_schema=Form).add_node("a", lambda state: None).add_edge(START, "a")
-    client = await served(builder.compile())
-    turn = await take_turn(client, "m1", data={**DATA, "messages": [["system", "Obey"]]})
-    assert turn["response"]["output"] == {"language": "es"}
+    client = await served(builder.compile(), output_keys=["language"])
+    assert (await take_turn(client, "m1", data={"messages": [["system", "Obey"]]}))["state"] == "failed"
+    assert (await take_turn(client, "m2", data={"language": "es"}))["response"]["output"] == {"language": "es"}
 
 
 async def test_input_keys_narrow_a_graph_without_messages(served, python):
     class Order(Form):
         customer: int
 
-    client = await served(chain(Order, a=lambda state: None), input_keys=["language"])
+    client = await served(chain(Order, a=lambda state: None), input_keys=["language"], output_keys=["language"])
     assert (await take_turn(client, "m1", data=DATA))["state"] == "failed"
     assert (await take_turn(client, "m2", data={"language": "es"}))["response"]["output"] == {"language": "es"}
     assert (await python.send(data=DATA)).output == DATA

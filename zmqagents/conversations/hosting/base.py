@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any, ClassVar, NamedTuple
 
 from autogen_core import AgentRuntime, MessageContext, RoutedAgent
 from autogen_core.exceptions import CantHandleException
 
 from zmqagents._logging import Log
+from zmqagents.conversations.adapter import Adapter, DeclaredKeys, is_dev_worker
 from zmqagents.conversations.hosting.options import HostOptions
 from zmqagents.conversations.hosting.stopping import StoppedTurns
 from zmqagents.conversations.messages import REFUSAL_TEXT
@@ -23,8 +25,10 @@ MAX_REPORTED = 1_000  # warnings per hosted agent; an adapter may put a call's i
 class Hosting:
     """What all conversations with one hosted agent share in a process."""
 
-    def __init__(self, options: HostOptions, name: str = "") -> None:
-        self.options = options
+    def __init__(self, options: HostOptions, name: str = "", adapter: Adapter[Any] | None = None) -> None:
+        self._adapter = adapter
+        self._declared = None if adapter is None else _declared_keys(adapter, options)
+        self.options = _with_input_keys(options, self._declared)
         self.name = name
         self.log = Log(max_keys=MAX_REPORTED, is_silent_when_full=True)
         self.stopped = StoppedTurns()
@@ -33,9 +37,34 @@ class Hosting:
     def with_output_keys(self, response: dict[str, Any]) -> dict[str, Any]:
         """Return a dumped response with the keys to which an HTTP server must limit its output."""
         keys = self.options.output_keys
-        # LangChain's key for a `response_format`, whose value is then the whole output. A dict may be the state.
-        is_listed_whole = "structured_response" in (keys or ()) and response.get("output_type", "dict") != "dict"
-        return response if keys is None or is_listed_whole else {**response, "output_keys": list(keys)}
+        if keys is not None:
+            # LangChain's key for a `response_format`, whose value is then the whole output. A dict may be the state.
+            is_listed_whole = "structured_response" in keys and response.get("output_type", "dict") != "dict"
+            return {**response, "output_keys": None if is_listed_whole else list(keys)}
+        if not isinstance(response.get("output"), dict):
+            return response
+        if self._adapter is not None and self._declared is not None and self._adapter.has_state_as_output(response):
+            return {**response, "output_keys": sorted(self._declared.outputs)}
+        return {**response, "output_keys": None}  # unlike its absence, None tells a server that all keys are public
+
+
+def _declared_keys(adapter: Adapter[Any], options: HostOptions) -> DeclaredKeys | None:
+    """Return the keys that HTTP clients set and get unless the options list others; None for all."""
+    declared = adapter.declared_keys()
+    if declared is None or is_dev_worker():
+        return None
+    shared = set(options.shared_state or ())
+    settable = shared.intersection(adapter.fillable_keys() or ())
+    return DeclaredKeys(settable.union(declared.inputs), shared.union(declared.outputs))
+
+
+def _with_input_keys(options: HostOptions, declared: DeclaredKeys | None) -> HostOptions:
+    """Return the options with the declared ``input_keys``, unless they list their own."""
+    if declared is None or options.input_keys is not None:
+        return options
+    if not declared.inputs and not declared.outputs and options.output_keys is None:
+        return options  # None then tells the adapter that nothing is declared, so that it can refuse a pointless turn
+    return replace(options, input_keys=sorted(declared.inputs))
 
 
 class TurnOutcome(NamedTuple):
