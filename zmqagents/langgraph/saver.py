@@ -123,7 +123,7 @@ class TurnSaver(BaseCheckpointSaver[int]):
     LangGraph's strict deserialization mode makes shallow copies of a checkpointer, and all copies must share one state.
     """
 
-    _zmqagents_is_isolated = True  # see ``conversations/graph_threads.py``
+    _zmqagents_is_isolated = True  # see ``conversations/hosting/graph_threads.py``
 
     def __init__(self, *, serde: SerializerProtocol | None = None, memos: Memos | None = None) -> None:
         super().__init__(serde=serde)
