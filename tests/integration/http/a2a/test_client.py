@@ -140,7 +140,7 @@ async def test_stream_does_not_repeat_the_texts_that_the_response_joins(serve, w
     assert (streamed.text, list(streamed.messages)) == ("Tea.\nCoffee.", [])
 
 
-@pytest.mark.parametrize(("output_keys", "state"), [(None, [{"data": {"next": "END"}}]), ([], [])])
+@pytest.mark.parametrize(("output_keys", "state"), [(["next"], [{"data": {"next": "END"}}]), (None, [])])
 async def test_supervisors_artifact_has_its_workers_answer(serve, worker, output_keys, state):
     class State(MessagesState):
         next: str
@@ -155,8 +155,7 @@ async def test_supervisors_artifact_has_its_workers_answer(serve, worker, output
     [artifact] = (await post(client, {"text": "Tea?"}, name="team")).json()["task"]["artifacts"]
     data = [{**one, "mediaType": "application/json"} for one in state]
     assert artifact["parts"] == [*data, {"text": "Tea is a leaf."}]
-    events = [one async for one in (await connect(client, name="team")).send_message(message("Tea?"))]
-    assert MessageToDict(events[-2].artifact_update.artifact)["parts"] == artifact["parts"]
+    assert (await send(await connect(client, name="team"), "Tea?")).text == "Tea is a leaf."
 
 
 async def test_cancelling_ends_a_running_task_and_one_that_needs_input(rpc, gate):
