@@ -1,4 +1,4 @@
-"""A graph that relies on the defaults of its context, as LangGraph's project templates do."""
+"""A graph whose empty context has its schema's defaults, as in LangGraph's project templates."""
 
 from dataclasses import dataclass, field
 
@@ -27,7 +27,8 @@ def with_empty_context(graph):
     return lambda turn: take(Say(turn.text, data=turn.data, context={}))
 
 
-patterns = Patterns(LangGraphAdapter, with_empty_context, usage_per_call=USAGE)
+EMPTY_CONTEXT = {"options": lambda turn: {"context": {}}}
+patterns = Patterns(LangGraphAdapter, with_empty_context, usage_per_call=USAGE, options=EMPTY_CONTEXT)
 
 
 @patterns.add(Say("Hello", data={"language": "es"}), "Again")

@@ -155,7 +155,12 @@ async def test_supervisors_artifact_has_its_workers_answer(serve, worker, output
     [artifact] = (await post(client, {"text": "Tea?"}, name="team")).json()["task"]["artifacts"]
     data = [{**one, "mediaType": "application/json"} for one in state]
     assert artifact["parts"] == [*data, {"text": "Tea is a leaf."}]
-    assert (await send(await connect(client, name="team"), "Tea?")).text == "Tea is a leaf."
+    shown = []
+    async for event in (await connect(client, name="team")).send_message(message("Tea?")):
+        if event.HasField("artifact_update"):
+            parts = MessageToDict(event.artifact_update.artifact)["parts"]
+            shown = [*shown, *parts] if event.artifact_update.append else parts
+    assert [part for part in shown if part != {"text": ""}] == artifact["parts"]
 
 
 async def test_cancelling_ends_a_running_task_and_one_that_needs_input(rpc, gate):
