@@ -21,6 +21,8 @@ export class Transcript {
   #open = new Map();
   /** The sources that begin each message with an empty text. Others may talk in the middle of such a message. */
   #markingSources = new Set();
+  /** The texts that have come as events of the development server. A graph streams its answer again when it ends. */
+  #unstreamed = new WeakSet();
 
   /** Reads the turn's events from the first. */
   constructor(url, { done = () => {}, lost = () => {} } = {}) {
@@ -70,6 +72,7 @@ export class Transcript {
     } else if (message?.kind === kind && this.isOpen(message)) {
       message.text += text;
     } else if (text) {
+      this.parts = this.parts.filter(part => !(this.#unstreamed.has(part) && part.text === text));
       this.parts.push({ kind, source, text });
       this.#open.set(source, this.parts.at(-1));
     }
@@ -86,7 +89,9 @@ export class Transcript {
 
   #addCustom({ data, source }) {
     if (data?.[SHARED_STATE]) this.sharedState = data[SHARED_STATE];
-    else if (typeof data?.[UNSTREAMED] === "string") this.#add({ kind: "text", source, text: data[UNSTREAMED] });
-    else this.parts.push({ kind: "custom", source, data });
+    else if (typeof data?.[UNSTREAMED] === "string") {
+      this.#add({ kind: "text", source, text: data[UNSTREAMED] });
+      this.#unstreamed.add(this.parts.at(-1));
+    } else this.parts.push({ kind: "custom", source, data });
   }
 }
