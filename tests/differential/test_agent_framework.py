@@ -367,7 +367,7 @@ def redacted(response):
     return AgentResponse(messages=[Message("assistant", [response.text.replace("hunter2", "***")])])
 
 
-@patterns.add("The password?", check_parts=streams_only("It is ***"))
+@patterns.add("The password?", options={"stream": True}, check_parts=streams_only("It is ***"))
 def guardrail_that_replaces_the_result(probe):
     @agent_middleware
     async def redact(context, call_next):
@@ -380,7 +380,7 @@ def guardrail_that_replaces_the_result(probe):
     return agent("vault", probe, "It is hunter2", middleware=[redact])
 
 
-@patterns.add("The password?", raises=True, check_parts=streams_only(""))
+@patterns.add("The password?", raises=True, options={"stream": True}, check_parts=streams_only(""))
 def guardrail_that_rejects_the_result(probe):
     def check(response):
         if "hunter2" in response.text:
@@ -396,14 +396,75 @@ def guardrail_that_rejects_the_result(probe):
     return agent("vault", probe, "It is hunter2", middleware=[gate])
 
 
-@patterns.add("The password?", options={"stream": False}, check_parts=streams_only(""))
-def guardrail_that_cannot_stream(probe):
-    @agent_middleware
-    async def redact(context, call_next):
-        await call_next()
+@agent_middleware
+async def redact_run(context, call_next):
+    await call_next()
+    if isinstance(context.result, AgentResponse):
         context.result = redacted(context.result)
 
-    return agent("vault", probe, "It is hunter2", middleware=[redact])
+
+@chat_middleware
+async def redact_call(context, call_next):
+    await call_next()
+    if isinstance(context.result, ChatResponse) and context.result.text:
+        context.result = ChatResponse(messages=redacted(context.result).messages)
+
+
+def vault(probe, **options):
+    return agent("vault", probe, {"find": {}}, "It is hunter2", tools=[action(probe, "find")], **options)
+
+
+def shows_redacted(parts):
+    assert [part.text for part in parts[0] if isinstance(part, TextDelta)] == ["It is ***"]
+
+
+redacting = {"check_parts": shows_redacted, "usage_per_call": None}
+
+
+@patterns.add("The password?", "Again?", **redacting)
+def redacting_agent(probe):
+    return vault(probe, middleware=[redact_run])
+
+
+@patterns.add("The password?", "Again?", **redacting)
+def redacting_client(probe):
+    hosted = vault(probe)
+    hosted.client.chat_middleware.append(redact_call)
+    return hosted
+
+
+def with_redaction(_turn=None):
+    return {"middleware": [redact_run]}
+
+
+@patterns.add(
+    "The password?",
+    options={"options": with_redaction},
+    unhosted=lambda one: unhosted(one, with_redaction),
+    **redacting,
+)
+def redacting_options(probe):
+    return vault(probe)
+
+
+@patterns.add("The password?", "Again?", **redacting)
+def redacting_context_provider(probe):
+    class Redaction(ContextProvider):
+        async def before_run(self, *, context, **_):
+            context.extend_middleware(self.source_id, redact_call)
+
+    return vault(probe, context_providers=[Redaction("redaction")], require_per_service_call_history_persistence=True)
+
+
+@patterns.add("The password?", "Again?", is_shareable=False, **redacting)
+def redacting_agent_in_a_workflow(probe):
+    return SequentialBuilder(participants=[vault(probe, middleware=[redact_run])]).build().as_agent(name="team")
+
+
+@patterns.add("Refund 7", Answer(True), usage_per_call=None)
+def approval_under_redaction(probe):
+    refund = action(probe, "refund", approval_mode="always_require")
+    return agent("shop", probe, {"refund": {}}, "It is hunter2", tools=[refund], middleware=[redact_call])
 
 
 @patterns.add("Pay", options={"stream": False}, usage_per_call=None)

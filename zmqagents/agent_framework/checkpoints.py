@@ -9,34 +9,31 @@ types, dataclasses, Pydantic models and enums.
 
 from __future__ import annotations
 
-import copy
 import dataclasses
 import enum
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, TypeGuard
 
-from agent_framework import AgentResponse, WorkflowAgent, WorkflowCheckpoint, WorkflowEvent, WorkflowRunState
+from agent_framework import (
+    AgentExecutor,
+    AgentResponse,
+    WorkflowAgent,
+    WorkflowCheckpoint,
+    WorkflowEvent,
+    WorkflowRunState,
+)
 from pydantic import BaseModel
 
-from zmqagents._logging import Log
+from zmqagents.agent_framework.contents import workflows_in
+from zmqagents.agent_framework.sessions import check_state
 from zmqagents.agent_framework.wire import to_dict
 from zmqagents.conversations.objects import copied
+from zmqagents.errors import SerializationError
 from zmqagents.runtime.api.serialization import class_key, encode_state, is_class, loaded_by_key
 
-logger = Log()
-
-_UNSAVED = "the state of workflow %r %s: %s"
 _CLASS, _ITEMS = "$class", "$items"
 _PLAIN = (str, int, float, bool, type(None))
 _PER_CHECKPOINT = {"checkpoint_id", "timestamp"}  # they would make an unchanged workflow look changed
-
-
-@dataclasses.dataclass(frozen=True)
-class VolatileCheckpoint:
-    """The checkpoint of a workflow that holds objects which can't be persisted. It still allows a rollback."""
-
-    checkpoint: WorkflowCheckpoint
-    status: WorkflowRunState
 
 
 def is_waiting(agent: object) -> bool:
@@ -49,33 +46,70 @@ def is_running(agent: WorkflowAgent) -> bool:
     return agent.workflow._is_run_active()
 
 
-async def save(agent: WorkflowAgent) -> dict[str, Any] | VolatileCheckpoint | None:
-    """Return the workflow's checkpoint, or None if it doesn't support checkpoints."""
+async def save(agent: WorkflowAgent) -> dict[str, Any]:
+    """Return the workflow's checkpoint. Raises SerializationError if it can't be taken or stored."""
+    for workflow in workflows_in([agent.workflow]):
+        for executor in workflow.executors.values():
+            if isinstance(executor, AgentExecutor):
+                check_state(executor._session, f"in the executor {executor.id!r}, session.state")
     try:
         checkpoint = await agent.workflow._runner.build_checkpoint()
+    except Exception as error:
+        raise SerializationError(
+            f"the workflow {agent.name!r} can't be stored, so let on_checkpoint_save return only data: {error}"
+            f" ({_root_cause(error)!r:.300})"
+        ) from error
+    fields = {name: value for name, value in checkpoint.to_dict().items() if name not in _PER_CHECKPOINT}
+    try:
+        return {"checkpoint": dump(fields), "status": agent.workflow.status.value}
+    except (TypeError, ValueError) as error:
+        raise SerializationError(
+            f"the workflow {agent.name!r} can't be stored and loaded unchanged, because of checkpoint"
+            f"{_path_of_fault(fields)}: put only data into its state, its requests and on_checkpoint_save: {error}"
+        ) from None
+    except RecursionError:
+        raise SerializationError(f"the workflow {agent.name!r} can't be stored: its state contains itself") from None
+
+
+def _path_of_fault(value: Any) -> str:
+    """Return the subscripts and attributes that lead to the innermost value that ``dump`` refuses."""
+    members: dict[str, Any] = {}
+    if type(value) is dict:
+        members = {f"[{key!r}]": item for key, item in value.items()}
+    elif type(value) in (list, tuple):
+        members = {f"[{index}]": item for index, item in enumerate(value)}
+    elif isinstance(value, BaseModel | WorkflowEvent) or dataclasses.is_dataclass(value):
+        members = {f".{name}": item for name, item in getattr(value, "__dict__", {}).items() if name[0] != "_"}
+    for step, member in members.items():
         try:
-            fields = {name: value for name, value in checkpoint.to_dict().items() if name not in _PER_CHECKPOINT}
-            return {"checkpoint": dump(fields), "status": agent.workflow.status.value}
-        except (TypeError, ValueError, RecursionError) as error:
-            logger.warn_once(
-                "workflow-state-unstored", agent.name, _UNSAVED, agent.name, "is lost when its host stops", error
-            )
-            return VolatileCheckpoint(copy.deepcopy(checkpoint), agent.workflow.status)
-    except Exception as error:  # noqa: BLE001 - executors may raise anything
-        logger.warn_once(
-            "workflow-checkpoint-failed", agent.name, _UNSAVED, agent.name, "can't be saved or rolled back", error
-        )
-        return None
+            dump(member)
+        except TypeError, ValueError:
+            return step + _path_of_fault(member)
+    return ""
 
 
-async def restore(agent: WorkflowAgent, saved: Mapping[str, Any] | VolatileCheckpoint) -> None:
-    """Restore a checkpoint. Raises if the workflow's graph or classes have changed, or what its executors raise."""
-    if isinstance(saved, VolatileCheckpoint):
-        checkpoint, status = copy.deepcopy(saved.checkpoint), saved.status
-    else:
-        checkpoint, status = WorkflowCheckpoint.from_dict(load(saved["checkpoint"])), WorkflowRunState(saved["status"])
-    await agent.workflow._runner.restore_checkpoint(checkpoint)
-    agent.workflow._status = status
+def fits(agent: WorkflowAgent, saved: Mapping[str, Any] | None) -> TypeGuard[Mapping[str, Any]]:
+    """Return whether this is a checkpoint of the workflow's present graph."""
+    return saved is not None and saved["checkpoint"]["graph_signature_hash"] == agent.workflow.graph_signature_hash
+
+
+async def restore(agent: WorkflowAgent, saved: Mapping[str, Any]) -> None:
+    """Restore a checkpoint. Raises SerializationError, as when a class is missing or an executor refuses its state."""
+    try:
+        await agent.workflow._runner.restore_checkpoint(WorkflowCheckpoint.from_dict(load(saved["checkpoint"])))
+    except Exception as error:
+        raise SerializationError(
+            f"the stored state of the workflow {agent.name!r} can't be loaded ({_root_cause(error)!r:.300}): let its"
+            " classes and on_checkpoint_restore accept it, or call reset() on the conversation"
+        ) from error
+    agent.workflow._status = WorkflowRunState(saved["status"])
+
+
+def _root_cause(error: BaseException) -> BaseException:
+    """Return what an executor has raised, which the framework wraps in general terms."""
+    while error.__cause__ is not None:
+        error = error.__cause__
+    return error
 
 
 def _is_frameworks(cls: type[Any]) -> bool:

@@ -6,8 +6,9 @@ These functions are wrapped for the whole process:
 - ``_auto_invoke_function`` and ``Executor._find_handler``, to make tool calls and handlers steps;
 - ``_process_model_function_calls``, to stream tool calls;
 - ``_replace_approval_contents_with_results``, to tell the model why a call was rejected;
+- ``run`` of agents and workflows, to refuse a session or a workflow that another user has used;
 - ``HistoryProvider.before_run``, to learn the input of a turn that may be kept;
-- ``execute`` of the agent and chat middleware pipelines, to hold back text that middleware may reject.
+- ``execute`` of the agent and chat middleware pipelines, to show middleware each response before any reader.
 
 A name doesn't prove that the framework still calls the function. ``zmqagents doctor`` runs turns to find that out.
 
@@ -28,8 +29,14 @@ from typing import Any
 import agent_framework
 from agent_framework import _tools
 from agent_framework._mcp import MCPTool
-from agent_framework._middleware import AgentMiddlewarePipeline, ChatMiddlewarePipeline, FunctionMiddlewarePipeline
+from agent_framework._middleware import (
+    AgentMiddlewarePipeline,
+    ChatMiddlewarePipeline,
+    FunctionMiddlewarePipeline,
+    MiddlewareWrapper,
+)
 from agent_framework._sessions import _STATE_CLASS_REGISTRY
+from agent_framework._workflows import _const
 from agent_framework._workflows._runner import RunnerImpl
 from agent_framework._workflows._typing_utils import is_instance_of, try_coerce_to_type
 
@@ -38,12 +45,15 @@ from zmqagents.conversations.private_names import require_names
 from zmqagents.runtime.api.agents import patch
 
 __all__ = [
+    "EXECUTOR_ATTRIBUTES",
     "PENDING_APPROVALS",
     "REJECTION",
     "UNFINISHED_RUN",
+    "WORKFLOW_KEYS",
     "AgentMiddlewarePipeline",
     "ChatMiddlewarePipeline",
     "MCPTool",
+    "MiddlewareWrapper",
     "_tools",
     "intercept",
     "is_instance_of",
@@ -64,6 +74,10 @@ PENDING_APPROVALS = (
 """The keys under which the framework and its ``ToolApprovalMiddleware`` note open requests in a session."""
 UNFINISHED_RUN = ("_function_invocation_budget_state", "_pending_function_settlement")
 """The keys under which a session counts an unfinished run's calls, and holds its messages for the next run to add."""
+EXECUTOR_ATTRIBUTES = frozenset(vars(agent_framework.Executor("any", defer_discovery=True)))
+"""The attributes that every executor has."""
+WORKFLOW_KEYS = frozenset(value for name, value in vars(_const).items() if name.endswith("_KEY"))
+"""The keys of a workflow's state that the framework writes for itself."""
 
 _STREAM_HOOKS = (
     "stream_buffer_updates stream_result_gates_after stream_result_gates_before stream_result_transforms"
@@ -83,10 +97,10 @@ require_names(
         agent_framework.Workflow: "_is_run_active _runner _runner_context _status",
         agent_framework.WorkflowContext: "_runner_context _state",
         agent_framework.WorkflowEvent: "_request_id warning",
-        AgentMiddlewarePipeline: "execute",
-        ChatMiddlewarePipeline: "execute",
+        AgentMiddlewarePipeline: "_middleware execute",
+        ChatMiddlewarePipeline: "_middleware execute",
         FunctionMiddlewarePipeline: "_middleware",
-        RunnerImpl: "build_checkpoint restore_checkpoint",
+        RunnerImpl: "build_checkpoint restore_checkpoint state",
         _tools: "_auto_invoke_function _process_model_function_calls _replace_approval_contents_with_results",
     },
 )

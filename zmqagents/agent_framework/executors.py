@@ -13,6 +13,7 @@ from __future__ import annotations
 import inspect
 import uuid
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 from functools import partial
 from typing import Any
@@ -29,8 +30,9 @@ from agent_framework import (
 
 from zmqagents._tasks import setting
 from zmqagents.agent_framework import checkpoints
-from zmqagents.agent_framework.compat import intercept
+from zmqagents.agent_framework.compat import EXECUTOR_ATTRIBUTES, intercept
 from zmqagents.agent_framework.effects import UNSTORABLE, Container, StepEffects, dump_record, load_record
+from zmqagents.agent_framework.streams import is_stream_optional
 from zmqagents.agent_framework.unfinished import warning_of_repeats
 from zmqagents.conversations.context import TurnContext
 from zmqagents.conversations.replay.values import Packed, holds_only_data, in_fixed_order
@@ -41,8 +43,6 @@ source = ContextVar("zmqagents_source", default="")
 """The source of streamed parts: the innermost executor or tool."""
 is_forwarded = ContextVar("zmqagents_is_forwarded", default=True)
 """Whether the updates of the running agent reach the caller. A workflow hides those of most of its agents."""
-
-_FRAMEWORKS_OWN = frozenset(vars(Executor("any", defer_discovery=True)))
 
 
 def install_patches() -> None:
@@ -59,6 +59,7 @@ def _recorded_handler(turn: TurnContext, find_handler: partial[Any]) -> Callable
             setting(path, f"{path.get()} {executor.id}"),
             setting(source, executor.id),
             setting(is_forwarded, _forwards_updates(executor, context)),
+            _own_streams(executor, context),
         ):
             if not _is_applications(executor) or not turn.notes.format.wraps_handlers:
                 _record_request_ids(turn, context)
@@ -67,6 +68,20 @@ def _recorded_handler(turn: TurnContext, find_handler: partial[Any]) -> Callable
                 await _handler_step(turn, executor, partial(handler, *arguments, **options), context)
 
     return handle
+
+
+def _own_streams(executor: Executor, context: WorkflowContext[Any, Any]) -> AbstractContextManager[None]:
+    """Count the streams of an application's handler as its own choice, unless it asks whether the workflow streams."""
+    is_streaming = context.is_streaming
+
+    def follow_workflow() -> bool:
+        is_stream_optional.set(True)
+        return is_streaming()
+
+    if not (is_stream_optional.get() and _is_applications(executor)):
+        return nullcontext()
+    context.is_streaming = follow_workflow  # type: ignore[method-assign, unused-ignore]
+    return setting(is_stream_optional, value=False)
 
 
 def _record_request_ids(turn: TurnContext, context: WorkflowContext[Any, Any]) -> None:
@@ -99,7 +114,7 @@ async def _handler_step(
     turn: TurnContext, executor: Executor, handle: partial[Awaitable[None]], context: WorkflowContext[Any, Any]
 ) -> None:
     has_checkpoint = type(executor).on_checkpoint_save is not Executor.on_checkpoint_save
-    attributes = Container(executor, lambda name, _: name not in _FRAMEWORKS_OWN)
+    attributes = Container(executor, lambda name, _: name not in EXECUTOR_ATTRIBUTES)
     effects = StepEffects(turn, None, {} if has_checkpoint else {f"executor{path.get()}": attributes})
     log = _ContextLog()
     has_run = False

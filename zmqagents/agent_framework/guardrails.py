@@ -1,13 +1,18 @@
-"""Holds back a turn's text while middleware may still reject or replace the response.
+"""Keeps a turn's text from its readers until it has passed the middleware.
 
-The framework streams it out first, unless the middleware asks for buffering. That is the caller's choice where the
-caller streams. Here the host has chosen to stream, and the text of a job is stored for any reader.
+Middleware that reads ``context.result`` finds a stream there if the agent streams, and does nothing. Nothing shows
+whether a middleware was written for streams. So where only the host has chosen to stream, the application's middleware
+and all below it run unstreamed, and the response continues as a stream of whole messages. That is decided in the
+pipeline, since context providers add middleware during the run.
+
+With ``stream=True``, the framework streams a response out before a result gate sees it, unless the middleware asks for
+buffering. The text of a job is stored for any reader, so it is held back then.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextvars import ContextVar
 from functools import partial
 from typing import Any
@@ -17,15 +22,25 @@ from agent_framework import (
     AgentResponse,
     AgentResponseUpdate,
     ChatContext,
+    ChatResponse,
     Message,
+    ResponseStream,
     WorkflowAgent,
     WorkflowEvent,
 )
 
-from zmqagents.agent_framework.compat import AgentMiddlewarePipeline, ChatMiddlewarePipeline, intercept, named_arguments
-from zmqagents.conversations.context import TurnContext
+from zmqagents._tasks import setting
+from zmqagents.agent_framework.compat import (
+    AgentMiddlewarePipeline,
+    ChatMiddlewarePipeline,
+    MiddlewareWrapper,
+    named_arguments,
+)
+from zmqagents.agent_framework.streams import is_stream_optional, updates_of
+from zmqagents.conversations.context import TurnContext, current_context
 from zmqagents.conversations.history.message_log import StoredMessage
 from zmqagents.conversations.messages import ReasoningDelta, TextDelta, TextEdit
+from zmqagents.runtime.api.agents import patch
 
 _POLL_S = 0.001  # nothing signals that a workflow has emptied its queue of events
 _MAX_POLLS = 1_000  # the order of messages is not worth holding up a tool for longer
@@ -49,6 +64,11 @@ class TurnText:
         self._replayed: set[str] = set()
         """The unstreamed texts that the paused turn has recorded, which this one continues."""
         self.is_guarded = False
+
+    def expect_whole_response(self) -> None:
+        """Note that agent middleware runs unstreamed, so that nothing shows whether it will change the response."""
+        if not (self._is_workflow and self._turn.is_streaming):  # whose other agents go on streaming
+            self.is_guarded = True
 
     async def send(self, update: AgentResponseUpdate) -> None:
         """Emit the text of an update, or hold it back."""
@@ -92,19 +112,37 @@ class TurnText:
             await self._turn.emit(TextEdit(message.text, source))
 
     async def finish(self, response: AgentResponse[Any]) -> None:
-        """Emit the held text and settle the history, once the response has passed all middleware.
+        """Emit the text that readers lack and settle the history, once the response has passed all middleware.
 
-        A workflow's response consists of its updates.
+        A streamed workflow's response consists of its updates.
         """
-        if self._is_workflow:
+        if self._is_workflow and self._turn.is_streaming:
             for part in self._held:
                 await self._turn.emit(part)
-        elif self._held:
-            await self._turn.emit(ReasoningDelta("\n\n".join(filter(None, map(self._reasoning_of, response.messages)))))
-            if rest := response.text.removeprefix("".join(self._sent)):
-                await self._turn.emit(TextDelta(rest))
+        elif self._is_workflow:
+            for message in response.messages:
+                await self._show(message.text, self._source_of(message))
+        elif self._held or not any(self._sent):
+            if self._held:
+                reasoning = "\n\n".join(filter(None, map(self._reasoning_of, response.messages)))
+                await self._turn.emit(ReasoningDelta(reasoning))
+            await self._show(response.text.removeprefix("".join(self._sent)))
+        else:  # a custom agent's response may have more than its updates
+            streamed = "".join("".join(self._sent).split())
+            for message in response.messages:
+                if message.role == "assistant" and "".join(message.text.split()) not in streamed:
+                    await self._show(message.text)
         accepted = [] if self._is_workflow and self._turn.is_streaming else self._accepted(response)
         self._turn.messages.reconcile(accepted, keeps_others=self._is_workflow)
+
+    async def _show(self, text: str, source: str = "") -> None:
+        """Send a whole text to the readers. The history gets it from the response instead."""
+        if text:
+            await self._turn.emit(TextEdit(source=source))  # ends the message that has streamed
+            if source:
+                await self._turn.emit(TextDelta("", source))
+            await self._turn.emit(TextDelta(text, source))
+            await self._turn.emit(TextEdit(source=source, old=text))
 
     def _accepted(self, response: AgentResponse[Any]) -> list[StoredMessage]:
         own_calls = {stored["id"] for stored in self._turn.messages.within() if "arguments" in stored}
@@ -131,19 +169,50 @@ class TurnText:
 
 
 def install_patches() -> None:
-    """Watch for middleware that may reject a response, only within a turn. Idempotent."""
-    intercept(AgentMiddlewarePipeline, "execute", _notice_guards)
-    intercept(ChatMiddlewarePipeline, "execute", _notice_guards)
+    """Watch for middleware that may change or reject a response, only within a turn. Idempotent."""
+    patch(AgentMiddlewarePipeline, "execute", _watched)
+    patch(ChatMiddlewarePipeline, "execute", _watched)
 
 
-async def _notice_guards(turn: TurnContext, execute: partial[Any]) -> Any:
+def _watched(original: Callable[..., Any]) -> Callable[..., Any]:
+    def execute(*arguments: Any, **options: Any) -> Any:
+        call = partial(original, *arguments, **options)
+        if current_context() is None and not is_stream_optional.get():  # a caller's session has no context
+            return call()
+        return _execute(call)
+
+    return execute
+
+
+async def _execute(execute: partial[Any]) -> Any:
     context, text = named_arguments(execute)["context"], current_text.get()
-    if text is not None and not turn.is_streaming and isinstance(context, AgentContext):
-        text.is_guarded = True  # without a stream, nothing shows whether it will change the response
+    middleware = execute.args[0]._middleware  # noqa: SLF001
+    is_unstreamed = context.stream and is_stream_optional.get() and not all(map(_is_frameworks, middleware))
+    if is_unstreamed:
+        context.stream = False
+    if text is not None and isinstance(context, AgentContext) and not context.stream:
+        text.expect_whole_response()
+    if is_unstreamed:
+        with setting(is_stream_optional, value=False):
+            response = await execute()
+        return _stream_of(response) if isinstance(response, AgentResponse | ChatResponse) else response
     result = await execute()
     if text is not None and context.stream and _judges_result(context):
         text.is_guarded = True
     return result
+
+
+def _is_frameworks(middleware: object) -> bool:
+    """Return whether this is middleware of the framework's core, all of which handles streams."""
+    return type(middleware).__module__.startswith("agent_framework.") and not isinstance(middleware, MiddlewareWrapper)
+
+
+def _stream_of(response: AgentResponse[Any] | ChatResponse[Any]) -> ResponseStream[Any, Any]:
+    async def updates() -> AsyncIterator[Any]:
+        for update in updates_of(response):
+            yield update
+
+    return ResponseStream(updates(), finalizer=lambda _: response)
 
 
 def _judges_result(context: AgentContext | ChatContext) -> bool:

@@ -6,13 +6,19 @@ checkpoint was restored, the host asks for the whole state once.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from types import NoneType
 from typing import Any, NamedTuple
 
 from agent_framework import AgentSession, Message
+from pydantic import BaseModel
 
-from zmqagents._logging import Log
+from zmqagents.agent_framework.compat import is_state_type
+from zmqagents.conversations.objects import copied
+from zmqagents.errors import SerializationError
+from zmqagents.runtime.api.serialization import encode_state
 
-logger = Log()
+_UNCHANGED = frozenset({str, int, float, bool, NoneType, Message})
 
 
 class _SeenMessage(NamedTuple):
@@ -77,22 +83,46 @@ def apply_changes(state: dict[str, Any], changes: list[list[Any]]) -> None:
             container[name] = [*container[name], *value]
 
 
-def check_keys(agent_name: str, session: AgentSession) -> None:
-    """Warn, once for each agent, of keys that the framework turns into strings when it writes the session."""
-    if _has_other_keys(session.state):
-        logger.warn_once(
-            "session-keys-converted",
-            agent_name,
-            "the session of %r has a dictionary whose keys become strings when the session is restored, as after a"
-            " failed turn: use string keys in session.state",
-            agent_name,
-        )
+def check_state(session: AgentSession, name: str = "session.state") -> None:
+    """Raise SerializationError if the session's state can't be stored and loaded unchanged."""
+    _check(session.state, name)
 
 
-def _has_other_keys(value: Any) -> bool:
-    if type(value) is dict:
-        return any(not isinstance(key, str) or _has_other_keys(item) for key, item in value.items())
-    return type(value) is list and any(map(_has_other_keys, value))
+def undo_unstorable(session: AgentSession, stored: Mapping[str, Any]) -> None:
+    """Give each key that ``check_state`` would refuse its stored value, so that a failed turn can be kept."""
+    for key, value in list(session.state.items()):
+        try:
+            _check({key: value}, "session.state")
+        except SerializationError:
+            del session.state[key]
+            if key in stored["state"]:
+                session.state[key] = read_state(copied(stored["state"][key]))
+
+
+def _check(value: Any, path: str) -> None:
+    """Follow the framework's ``to_dict``, which converts some values for good, and leaves others to the store."""
+    cls = type(value)
+    if is_state_type(cls) or cls.__module__.startswith("agent_framework"):  # which reads its own in either form
+        return
+    if isinstance(value, tuple):
+        raise _unstorable(path, "a tuple would become a list, so use a list")
+    if isinstance(value, BaseModel) or hasattr(value, "to_dict"):
+        raise _unstorable(path, f"it would become a dictionary, so call register_state_type({cls.__name__})")
+    if isinstance(value, Mapping | list):
+        if isinstance(value, Mapping) and not all(isinstance(key, str) for key in value):
+            raise _unstorable(path, "its keys would become strings, so use string keys")
+        for key, item in value.items() if isinstance(value, Mapping) else enumerate(value):
+            if type(item) not in _UNCHANGED:
+                _check(item, f"{path}[{key!r}]")
+        return
+    try:
+        encode_state({"value": value})
+    except SerializationError:
+        raise _unstorable(path, f"put only data there, or call register_state_type({cls.__name__})") from None
+
+
+def _unstorable(path: str, remedy: str) -> SerializationError:
+    return SerializationError(f"{path} can't be stored and loaded unchanged: {remedy}")
 
 
 def write_state(value: Any) -> Any:

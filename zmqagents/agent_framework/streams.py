@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import copy
 import inspect
-from collections.abc import AsyncIterator, Awaitable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Iterator, Mapping, Sequence
+from contextvars import ContextVar
 from typing import Any, Literal, NamedTuple, TypeAlias, overload
 
 from agent_framework import (
@@ -11,6 +13,7 @@ from agent_framework import (
     AgentResponseUpdate,
     AgentSession,
     BaseAgent,
+    ChatResponse,
     Content,
     Message,
     ResponseStream,
@@ -19,6 +22,21 @@ from agent_framework import (
 
 Inputs: TypeAlias = str | Content | Message | Sequence[str | Content | Message]
 Stream: TypeAlias = ResponseStream[AgentResponseUpdate, AgentResponse[Any]]
+
+is_stream_optional = ContextVar("zmqagents_is_stream_optional", default=False)
+"""Whether a stream is only a host's default, and not the choice of the application or of a ``RemoteAgent``'s caller."""
+
+
+def updates_of(response: AgentResponse[Any] | ChatResponse[Any]) -> Iterator[Any]:
+    """Yield a response's messages as updates. A call gets its own, since a workflow drops an update that has one."""
+    for update in response.to_updates():
+        if any(content.type == "function_call" for content in update.contents):
+            for content in update.contents:
+                piece = copy.copy(update)
+                piece.contents = [content]
+                yield piece
+        else:
+            yield update
 
 
 async def as_stream(given: Any) -> Stream:

@@ -16,15 +16,23 @@ from contextvars import ContextVar
 from typing import Any, NamedTuple
 
 from autogen_agentchat.agents import AssistantAgent, BaseChatAgent, SocietyOfMindAgent
-from autogen_agentchat.base import AndTerminationCondition, OrTerminationCondition, TerminationCondition
+from autogen_agentchat.base import (
+    AndTerminationCondition,
+    ChatAgent,
+    OrTerminationCondition,
+    Team,
+    TerminationCondition,
+)
 from autogen_agentchat.conditions import ExternalTermination
 from autogen_agentchat.messages import BaseChatMessage, HandoffMessage, MessageFactory, StructuredMessage, TextMessage
 from autogen_agentchat.teams import BaseGroupChat, Swarm
 from autogen_core import AgentId
 from autogen_core.model_context import ChatCompletionContext, ChatCompletionContextState
+from autogen_core.models import ChatCompletionClient
+from autogen_core.tools import BaseTool, Workbench
 
 from zmqagents._tasks import setting
-from zmqagents.agentchat.compat import Participant
+from zmqagents.agentchat.compat import Participant, is_a
 from zmqagents.agentchat.images import undecoded
 from zmqagents.agentchat.internals import GraphFlowManager, SelectorGroupChatManager
 from zmqagents.conversations.objects import copied, is_shipped
@@ -38,6 +46,9 @@ _UNSUPPORTED = {
     "MultimodalWebSurfer": "its browser's pages and cookies can't be saved: create and close it inside a tool",
     "OpenAIAssistantAgent": _REMOTE_THREAD,
 }
+
+_COVERED = (ChatAgent, Team, ChatCompletionContext, ChatCompletionClient, BaseTool, Workbench)
+"""What the host saves by itself, and what conversations share on purpose."""
 
 _loading = ContextVar("zmqagents_loading", default=False)
 
@@ -91,6 +102,39 @@ def unsupported(agent: Participant) -> Iterator[str]:
     for name, reason in _UNSUPPORTED.items():
         if is_shipped(agent, name):
             yield f"{name} {agent.name!r} can't be isolated, persisted and rolled back, because {reason}"
+
+
+def unshareable(agent: Participant) -> Iterator[str]:
+    """Yield why conversations can't take turns with one object of a custom agent that has no ``save_state``."""
+    if type(agent).save_state is BaseChatAgent.save_state and (names := _unsaved_attributes(agent)):
+        yield (
+            f"{type(agent).__name__} {agent.name!r} has no save_state, so conversations would lose or share what it"
+            f" keeps in {', '.join(names)}: give host() a factory that creates it, such as lambda:"
+            f" {type(agent).__name__}(...), or define save_state and load_state"
+        )
+
+
+def _unsaved_attributes(agent: Participant) -> list[str]:
+    """Return the application's attributes that might hold a memory, also those that a method has yet to assign."""
+    own: set[str] = set(vars(agent))
+    inherited: set[str] = set()
+    for cls in type(agent).__mro__:
+        if cls.__module__.startswith(("autogen_core.", "autogen_agentchat.", "autogen_ext.", "zmqagents.")):
+            inherited.update(cls.__static_attributes__, vars(cls))
+        elif cls not in BaseChatAgent.__mro__:
+            own.update(getattr(cls, "__static_attributes__", ()))
+            own.update(name for name, value in vars(cls).items() if not hasattr(value, "__get__"))
+    names = (name for name in own - inherited if not name.endswith("__") and not name.startswith("_zmqagents"))
+    return sorted(name for name in names if not _is_covered(inspect.getattr_static(agent, name, None)))
+
+
+def _is_covered(value: object) -> bool:
+    items = [value]
+    if isinstance(value, dict):
+        items = list(value.values())
+    elif isinstance(value, list | tuple):
+        items = list(value)
+    return bool(items) and all(inspect.isroutine(item) or is_a(item, *_COVERED) for item in items)
 
 
 def saves_inner_agents(agent: Participant) -> bool:

@@ -44,10 +44,6 @@ class Occupancy:
     """How many results of factories have included it."""
 
 
-class VolatileState(dict[str, Any]):
-    """The state of an inner agent that can't be persisted. It is still isolated and rolled back."""
-
-
 class Member:
     """An agent or team. ``path`` names its state; it is None if its parent's state includes that."""
 
@@ -77,27 +73,22 @@ class Member:
         await self.load(None)
 
     async def save_for_store(self) -> Mapping[str, Any]:
-        """Return the state in a storable form, or else as a ``VolatileState``.
-
-        AgentChat itself never saves such an inner agent, so its state may hold anything.
-        """
+        """Return the state in a storable form. Raises SerializationError."""
         state = await self.save()
         if not self.path or _is_storable(state):
             return state
+        # AgentChat itself never saves such an inner agent, so its state may hold models.
+        return {_WITH_MODELS: self._checked(_without_models(state))}
+
+    def _checked(self, state: Mapping[str, Any]) -> Mapping[str, Any]:
         try:
-            converted = {_WITH_MODELS: _without_models(state)}
-            encode_state(converted)
+            encode_state(state)
         except SerializationError as error:
-            if not vars(self.agent).get("_zmqagents_volatile"):
-                logger.warning(
-                    "inner-agent-unsaved",
-                    "the inner agent %r forgets its history when it leaves memory: %s",
-                    self.name,
-                    error,
-                )
-            vars(self.agent)["_zmqagents_volatile"] = True
-            return VolatileState(state)
-        return converted
+            raise SerializationError(
+                f"the state of {self.name!r} can't be stored and loaded unchanged, so let its save_state return only"
+                f" data: {error}"
+            ) from None
+        return state
 
 
 class PartMember(Member):
@@ -122,9 +113,8 @@ class PartMember(Member):
         await self.load(None)
 
     async def save_for_store(self) -> Mapping[str, Any]:
-        """Return the state, as a ``VolatileState`` if it can't be stored."""
-        state = await self.save()
-        return state if _is_storable(state) else VolatileState(state)
+        """Return the state. Raises SerializationError if it can't be stored."""
+        return self._checked(await self.save())
 
 
 class RemoteMember(Member):

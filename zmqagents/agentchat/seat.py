@@ -18,9 +18,10 @@ from autogen_core import CancellationToken
 
 from zmqagents.agentchat import compat, gaps, models, steps
 from zmqagents.agentchat.compat import ChatToken, Participant, control, team_of
-from zmqagents.agentchat.members import Member, Members, PartMember, VolatileState
+from zmqagents.agentchat.members import Member, Members, PartMember
 from zmqagents.conversations import model_clients
 from zmqagents.conversations.objects import call_factory
+from zmqagents.errors import SerializationError
 from zmqagents.runtime.api.agents import running_handler
 
 _borrowed: ContextVar[frozenset[int]] = ContextVar("zmqagents_borrowed", default=frozenset())
@@ -88,6 +89,8 @@ class Seat:
             try:
                 with token.sharing(model_clients.lease, lease):
                     yield self.agent
+                if lease.failure is not None:
+                    raise lease.failure
                 states = lease.borrowed | await _states_of(held)
             except BaseException:
                 token.cancel()
@@ -146,6 +149,8 @@ class _Lease:
         paths = {member.path for member in members.all if member not in self._held}
         self.borrowed = {path: state for path, state in chat.inner.items() if path in paths}
         """The conversation's states of borrowed members."""
+        self.failure: SerializationError | None = None
+        """Why a tool's agents can't be stored. The turn raises it, since in the tool it would become the result."""
 
     @property
     def relays_chunks(self) -> bool:
@@ -176,7 +181,7 @@ class _Lease:
             previous = _borrowed.set(skipped | set(map(id, members)))
             try:
                 yield
-                self.borrowed |= await _states_of(members)
+                self.borrowed |= await self._storable_states(members)
             finally:
                 _borrowed.reset(previous)
                 await _give_back(own)
@@ -184,13 +189,20 @@ class _Lease:
     async def save(self, agents: Iterable[Participant]) -> dict[str, Any]:
         """Return the states of all that these agents contain, for a tool's step."""
         members = self._members.within(agents, borrowed=True)
-        states = await _states_of([member for member in members if member in self._held and member.path])
+        states = await self._storable_states([member for member in members if member in self._held and member.path])
         borrowed = {
             member.path: self.borrowed[member.path]
             for member in members
             if member.path and member.path in self.borrowed
         }
-        return persistable(states | borrowed)
+        return states | borrowed
+
+    async def _storable_states(self, members: Iterable[Member]) -> dict[str, Any]:
+        try:
+            return await _states_of(members)
+        except SerializationError as error:
+            self.failure = error
+            return {}
 
     async def load(self, states: Mapping[str, Any]) -> None:
         """Restore the states that ``save`` has returned."""
@@ -200,11 +212,6 @@ class _Lease:
                     await member.load(states[member.path])
                 else:
                     self.borrowed[member.path] = states[member.path]
-
-
-def persistable(states: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the states that can be persisted."""
-    return {path: state for path, state in states.items() if not isinstance(state, VolatileState)}
 
 
 async def _states_of(members: Iterable[Member]) -> dict[str, Any]:

@@ -63,7 +63,7 @@ async def test_only_stream_and_submit_make_the_model_stream(there, ann, probe):
         streamed.append(context.stream)
         await call_next()
 
-    await host(there, agent("desk", probe, middleware=[note]))
+    await host(there, agent("desk", probe, middleware=[note]), stream=True)
     await within(ann.send("one"))
     assert [part async for part in ann.stream("two")]
     await within((await ann.submit("three")).result())
@@ -123,7 +123,7 @@ async def test_call_that_a_guardrail_removes_is_not_announced(there, ann, probe)
         context.stream_result_transforms.append(without_calls)
         await call_next()
 
-    await host(there, agent("desk", probe, {"pay": {}}, tools=[action(probe, "pay")], middleware=[guard]))
+    await host(there, agent("desk", probe, {"pay": {}}, tools=[action(probe, "pay")], middleware=[guard]), stream=True)
     assert not [part async for part in ann.stream("Pay") if isinstance(part, ToolCall)]
     assert [call.kind for call in probe.calls] == ["model"]
 

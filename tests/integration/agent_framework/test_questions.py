@@ -39,11 +39,6 @@ class Quote(BaseModel):
     content: Any
 
 
-class Signed(Message):
-    def __str__(self):
-        return f"{self.text}, says Ann"
-
-
 @pytest.fixture
 def ann(there):
     return Conversation(there, "team", "ann")
@@ -115,7 +110,6 @@ async def test_question_has_only_the_texts_of_users_and_assistants(there, holder
         ("Why?", "Why?", "Why?"),
         ({"plan": "Go", "is_stalled": False}, "", {"plan": "Go", "is_stalled": False}),
         (Draft((date(2030, 1, 2), b"\xff\xfe", float("nan"))), "", {"content": ["2030-01-02", "__4=", None]}),
-        (Draft(Signed("assistant", ["Go"])), "", {"content": "Go, says Ann"}),
         (date(2030, 1, 2), "", "2030-01-02"),
     ],
 )

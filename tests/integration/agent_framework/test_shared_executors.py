@@ -19,7 +19,8 @@ from agent_framework.orchestrations import GroupChatBuilder, GroupChatOrchestrat
 from agent_framework_orchestrations._base_group_chat_orchestrator import ParticipantRegistry
 from autogen_core import AgentId
 
-from tests.support.mistakes import SHARED_WORKFLOW, messages_named
+from tests.differential.probe import Probe
+from tests.differential.test_agent_framework import agent
 from zmqagents.agent_framework import RemoteAgent
 from zmqagents.conversations import Conversation, host
 
@@ -126,11 +127,64 @@ async def echo(messages: list[Message], context: WorkflowContext[str, str]) -> N
     await context.yield_output(messages[-1].text)
 
 
-@pytest.mark.parametrize(("is_shared", "warnings"), [(True, 1), (False, 0)])
-async def test_shared_workflow_without_agents_still_runs_and_warns_once(runtime, caplog, is_shared, warnings):
-    builder = WorkflowBuilder(start_executor=FunctionExecutor(echo))
-    shared = builder.build()
-    await host(runtime, lambda: (shared if is_shared else builder.build()).as_agent(name="desk"), name="desk")
-    for user in "ann", "bob", "eve":
-        assert (await Conversation(runtime, "desk", user).send(user)).text == user
-    assert len(messages_named(caplog, SHARED_WORKFLOW)) == warnings
+async def remember(text: str, context: WorkflowContext[str, str]) -> None:
+    context.set_state("said", context.get_state("said", "") + text)
+    await context.yield_output(context.get_state("said"))
+
+
+async def shout(text: str, context: WorkflowContext[str, str]) -> None:
+    await context.yield_output(text.upper())
+
+
+async def test_workflow_without_agents_serves_one_conversation(runtime):
+    shared = WorkflowBuilder(start_executor=FunctionExecutor(echo)).build()
+    await host(runtime, lambda: shared.as_agent(name="desk"), name="desk")
+    assert (await Conversation(runtime, "desk", "ann").send("Hi")).text == "Hi"
+    with pytest.raises(TypeError, match="builds it each time"):
+        await Conversation(runtime, "desk", "bob").send("Hi")
+
+
+def with_session():
+    model = Model()
+    notes = Agent(model)
+    session = notes.create_session()
+
+    async def note(text):
+        await notes.run(text, session=session)
+        return model.prompts[-1]
+
+    return note
+
+
+def with_workflow(function=remember):
+    notes = WorkflowBuilder(start_executor=FunctionExecutor(function)).build()
+
+    async def note(text):
+        return (await notes.run(text)).get_outputs()[0]
+
+    return note
+
+
+async def host_note_taker(runtime, note):
+    async def take(text: str) -> str:
+        return await note(text)
+
+    desk = agent("desk", Probe(), lambda prompt: {"take": {"text": prompt[-1].removeprefix("user: ")}}, tools=[take])
+    await host(runtime, desk)
+
+
+@pytest.mark.parametrize("memory", [with_session, with_workflow])
+@pytest.mark.parametrize(("ann", "bob"), [("ann", "bob"), (None, None)], ids=["users", "conversations"])
+async def test_memory_in_a_tool_serves_one_user_or_conversation(runtime, memory, ann, bob):
+    await host_note_taker(runtime, memory())
+    await Conversation(runtime, "desk", "first").send("4711", user=ann)
+    with pytest.raises(TypeError, match="host"):
+        await Conversation(runtime, "desk", "second").send("Bob", user=bob)
+    remembered = (await Conversation(runtime, "desk", "third" if ann else "first").send("Ann", user=ann)).text
+    assert ("4711" in remembered, "Bob" in remembered) == (True, False)
+
+
+async def test_users_may_share_a_tools_workflow_that_remembers_nothing(runtime):
+    await host_note_taker(runtime, with_workflow(shout))
+    for user in "ann", "bob":
+        assert user.upper() in (await Conversation(runtime, "desk", user).send(user, user=user)).text

@@ -35,7 +35,7 @@ from autogen_core import DefaultInterventionHandler
 
 from tests.integration.agent_framework.test_turns import CALL, Model, agent, refund, workflow
 from tests.support.clusters import eventually, within
-from zmqagents import Retry, agent_framework
+from zmqagents import Retry, SerializationError, agent_framework
 from zmqagents.agent_framework import RemoteAgent
 from zmqagents.conversations import Conversation, TextDelta, ToolCall, ToolResult, host
 
@@ -240,30 +240,69 @@ async def test_turns_that_were_sent_before_any_host_ran_are_answered(cluster):
     assert [entry.text for entry in await ann.history()] == ["one", "A"]
 
 
-@pytest.mark.parametrize(
-    ("name", "unstorable", "warning"),
-    [("copyable", object(), "is lost when its host stops"), ("locked", Lock(), "can't be saved or rolled back")],
-    ids=["copyable", "locked"],
-)
-async def test_workflow_with_an_unstorable_state_continues_and_warns_once(there, caplog, name, unstorable, warning):
-    class Tally(Executor):
-        turns = 0
+class Tally(Executor):
+    turns = 0
+    extra = None
 
-        @handler
-        async def count(self, messages: list[Message], ctx: WorkflowContext[str, str]) -> None:
-            self.turns += 1
-            await ctx.yield_output(str(self.turns))
+    @handler
+    async def count(self, messages: list[Message], ctx: WorkflowContext[str, str]) -> None:
+        self.turns += 1
+        self.extra = {"object": object(), "lock": Lock()}.get(messages[-1].text)
+        await ctx.yield_output(str(self.turns))
 
-        async def on_checkpoint_save(self):
-            return {"turns": self.turns, "client": unstorable}
+    async def on_checkpoint_save(self):
+        return {"turns": self.turns, "extra": self.extra}
 
-        async def on_checkpoint_restore(self, state):
-            self.turns = state["turns"]
+    async def on_checkpoint_restore(self, state):
+        self.turns, self.extra = state["turns"], state["extra"]
 
-    await host(there, lambda: WorkflowBuilder(start_executor=Tally("tally")).build().as_agent(name=name))
-    chat = Conversation(there, name, "ann")
-    assert [(await within(chat.send(text))).text for text in ("one", "two")] == ["1", "2"]
-    assert caplog.text.count(f"the state of workflow {name!r} {warning}") == 1
+
+def tally(executor_id="tally"):
+    return WorkflowBuilder(start_executor=Tally(executor_id)).build().as_agent(name="desk")
+
+
+@pytest.mark.parametrize(("text", "named"), [("object", r"\['tally'\]\['extra'\]"), ("lock", "Executor tally")])
+async def test_unstorable_state_of_a_workflow_fails_the_turn(there, text, named):
+    await host(there, tally)
+    ann = Conversation(there, "desk", "ann")
+    await within(ann.send("one"))
+    with pytest.raises(SerializationError, match=named):
+        await within(ann.send(text))
+    assert (await within(ann.send("two"))).text == "2"
+
+
+@pytest.mark.filterwarnings("ignore:AgentSession state value")
+@pytest.mark.parametrize("value", [{7: "tea"}, ("tea",), Quote(7)], ids=["keys", "tuple", "class"])
+@pytest.mark.parametrize("build", [agent, workflow])
+async def test_session_that_would_change_in_the_store_fails_the_turn(there, build, value):
+    def refund(ctx: FunctionInvocationContext) -> str:
+        ctx.session.state["cart"] = {"items": value}
+        return "paid"
+
+    await host(there, lambda: build(Model(CALL, "Done.", "Hello."), tools=[refund]), keep_failed=build is agent)
+    ann = Conversation(there, "desk", "ann")
+    with pytest.raises(SerializationError, match=r"session.state\['cart'\]\['items'\]"):
+        await within(ann.send("Refund it."))
+    assert (await within(ann.send("Hi"))).text == "Hello."
+    assert "cart" not in (await RemoteAgent(there, "desk", conversation="ann").fetch_session()).state
+
+
+async def test_changed_workflow_restarts_but_one_that_refuses_its_state_fails(cluster, store, monkeypatch):
+    async def deploy(executor_id):
+        runtime = await cluster.host(state=store)
+        await host(runtime, lambda: tally(executor_id))
+        return runtime, Conversation(runtime, "desk", "ann")
+
+    for executor_id in "tally", "renamed":
+        runtime, ann = await deploy(executor_id)
+        assert (await within(ann.send("Count"))).text == "1"
+        await within(runtime.close())
+    monkeypatch.setattr(Tally, "on_checkpoint_restore", lambda _, state: state["added"])
+    _, ann = await deploy("renamed")
+    with pytest.raises(SerializationError, match=r"added.*reset\(\)"):
+        await within(ann.send("Count"))
+    await within(ann.reset())
+    assert (await within(ann.send("Count"))).text == "1"
 
 
 @pytest.mark.filterwarnings("ignore:.*experimental")

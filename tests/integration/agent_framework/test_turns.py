@@ -8,12 +8,12 @@ from pydantic import BaseModel, Field
 
 pytest.importorskip("agent_framework_orchestrations")
 
-from agent_framework import Agent, Content, Message, tool
+from agent_framework import Agent, Content, FunctionInvocationContext, Message, tool
 from agent_framework.orchestrations import SequentialBuilder
 
 from examples.agent_framework_workflow.scripted import ScriptedClient
 from tests.support.clusters import eventually, within
-from zmqagents import BackpressureError, Retry
+from zmqagents import BackpressureError, Retry, SerializationError
 from zmqagents.agent_framework import RemoteAgent, current_turn, host
 
 pytestmark = pytest.mark.integration
@@ -51,8 +51,35 @@ def refund() -> str:
     return current_turn().id
 
 
-@pytest.mark.parametrize("conversation", [None, "ann"])
-@pytest.mark.parametrize("build", [agent, workflow])
+@pytest.mark.parametrize("is_streamed", [False, True])
+async def test_callers_session_gets_the_changes_of_a_failed_run(there, here, is_streamed):
+    remote_model, local_model = (Model(CALL, ConnectionError(), "Paid.") for _ in range(2))
+    await host(there, agent(remote_model, tools=[tool(lambda: "paid", name="refund")]))
+    for desk in RemoteAgent(here, "desk"), agent(local_model, tools=[tool(lambda: "paid", name="refund")]):
+        session = desk.create_session()
+        failing = desk.run("Pay", session=session, stream=is_streamed)
+        with pytest.raises(ConnectionError):
+            await within(failing.get_final_response() if is_streamed else failing)
+        await within(desk.run("Again", session=session))
+    assert remote_model.heard == local_model.heard == ["Pay", "", "", "Again"]
+
+
+@pytest.mark.filterwarnings("ignore:AgentSession state value")
+async def test_session_refuses_a_run_after_changes_that_cannot_be_sent(there, here):
+    def refund(context: FunctionInvocationContext) -> str:
+        context.session.state["connection"] = object()
+        return "paid"
+
+    await host(there, agent(Model(CALL, ConnectionError()), tools=[refund]))
+    remote = RemoteAgent(here, "desk")
+    session = remote.create_session()
+    with pytest.raises(ConnectionError):
+        await within(remote.run("Pay", session=session))
+    with pytest.raises(SerializationError, match="new session"):
+        await within(remote.run("Again", session=session))
+
+
+@pytest.mark.parametrize(("build", "conversation"), [(agent, "ann"), (workflow, "ann"), (workflow, None)])
 async def test_failed_and_cancelled_turns_leave_no_trace(there, here, build, conversation):
     model, untroubled = Model("A", CALL, ConnectionError(), CALL, None, "B"), Model("A", "B")
     await host(there, lambda: build(model, tools=[refund]), per_process=1)

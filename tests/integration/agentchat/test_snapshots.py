@@ -42,9 +42,9 @@ from autogen_ext.models.replay import ReplayChatCompletionClient
 from tests.integration.agentchat.test_turns import INFO, Trap, as_tool, assistant, in_function
 from tests.integration.agentchat.test_turns import ask as run
 from tests.support.clusters import eventually, within
-from zmqagents import agentchat
+from zmqagents import SerializationError, agentchat
 from zmqagents.agentchat import RemoteAgent
-from zmqagents.conversations import Conversation, host
+from zmqagents.conversations import Conversation, TextDelta, host
 
 pytestmark = pytest.mark.integration
 
@@ -262,17 +262,60 @@ class Clerk(BaseChatAgent):
         self.notes = state[self.key]
 
 
-@pytest.mark.parametrize(
-    ("extra", "remembered"), [(None, "one two three"), (range(3), "three")], ids=["models", "other"]
-)
-async def test_inner_agent_may_save_objects(cluster, store, caplog, extra, remembered):
-    for texts in (["one", "two"], ["three"]):
+async def test_inner_agent_may_save_models(cluster, store):
+    for text, remembered in ("one", "one"), ("two", "one two"):
         runtime = await cluster.host(state=store)
-        await agentchat.host(runtime, lambda: assistant(tool=as_tool(Clerk(extra))))
-        responses = [await run(RemoteAgent(runtime, "desk", conversation="ann"), text) for text in texts]
+        await agentchat.host(runtime, lambda: assistant(tool=as_tool(Clerk())))
+        assert await run(RemoteAgent(runtime, "desk", conversation="ann"), text) == remembered
         await within(runtime.close())
-        assert responses in (["one", "one two"], [remembered])
-    assert ("'clerk' forgets its history" in caplog.text) is (extra is not None)
+
+
+@pytest.mark.parametrize("wrap", [as_tool, in_function])
+async def test_unstorable_state_of_an_inner_agent_fails_the_turn(there, wrap):
+    await host(there, lambda: assistant(tool=wrap(Clerk(range(3)))))
+    with pytest.raises(SerializationError, match=r"'clerk'.*\['extra'\]"):
+        await within(Conversation(there, "desk", "ann").send("one"))
+
+
+class Parrot(BaseChatAgent):
+    produced_message_types = (TextMessage,)
+
+    def __init__(self):
+        super().__init__("parrot", "")
+        self.model = Witness([])
+
+    async def on_messages(self, messages, cancellation_token):
+        return Response(chat_message=TextMessage(content=messages[-1].content, source=self.name))
+
+    async def on_reset(self, cancellation_token):
+        pass
+
+
+class Mimic(Parrot):
+    async def on_messages(self, messages, cancellation_token):
+        self.last = messages[-1]
+        return await super().on_messages(messages, cancellation_token)
+
+
+@pytest.mark.parametrize(
+    "around",
+    [
+        lambda inner: inner,
+        lambda inner: RoundRobinGroupChat([inner], max_turns=1),
+        lambda inner: MessageFilterAgent(
+            "filter", inner, MessageFilterConfig(per_source=[PerSourceFilter(source="user")])
+        ),
+    ],
+    ids=["alone", "team", "wrapped"],
+)
+async def test_custom_agent_that_may_remember_needs_save_state_or_a_factory(there, around):
+    with pytest.raises(TypeError, match=r"Mimic 'parrot' has no save_state.* in last: .*factory"):
+        await host(there, around(Mimic()), name="desk")
+    await host(there, lambda: around(Mimic()), name="own")
+    await host(there, around(Parrot()), name="shared")
+    for name in "own", "shared":
+        parts = [part async for part in Conversation(there, name, "ann").stream("Hi")]
+        assert [part.text for part in parts if isinstance(part, TextDelta)] == ["Hi"]
 
 
 async def test_reset_works_when_the_state_cannot_be_loaded(there):
