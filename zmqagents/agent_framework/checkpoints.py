@@ -12,7 +12,7 @@ from __future__ import annotations
 import dataclasses
 import enum
 from collections.abc import Mapping
-from typing import Any, TypeGuard
+from typing import Any
 
 from agent_framework import (
     AgentExecutor,
@@ -88,7 +88,7 @@ def _path_of_fault(value: Any) -> str:
     return ""
 
 
-def fits(agent: WorkflowAgent, saved: Mapping[str, Any] | None) -> TypeGuard[Mapping[str, Any]]:
+def fits(agent: WorkflowAgent, saved: Mapping[str, Any] | None) -> bool:
     """Return whether this is a checkpoint of the workflow's present graph."""
     return saved is not None and saved["checkpoint"]["graph_signature_hash"] == agent.workflow.graph_signature_hash
 

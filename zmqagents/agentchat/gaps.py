@@ -120,7 +120,7 @@ def _unsaved_attributes(agent: Participant) -> list[str]:
     inherited: set[str] = set()
     for cls in type(agent).__mro__:
         if cls.__module__.startswith(("autogen_core.", "autogen_agentchat.", "autogen_ext.", "zmqagents.")):
-            inherited.update(cls.__static_attributes__, vars(cls))
+            inherited.update(getattr(cls, "__static_attributes__", ()), vars(cls))
         elif cls not in BaseChatAgent.__mro__:
             own.update(getattr(cls, "__static_attributes__", ()))
             own.update(name for name, value in vars(cls).items() if not hasattr(value, "__get__"))
