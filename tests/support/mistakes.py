@@ -26,7 +26,6 @@ IGNORED_EVENTS = "events-ignored"
 IMMOVABLE = "movable-ineffective"
 IDLE_HOSTS = "hosts-idle"
 SHARED_SESSION = "session-shared"
-SHARED_WORKFLOW = "workflow-shared"
 # No crash or partition causes these, so tools/chaos fails on them too.
 OF_DESIGN = (NOT_PERSISTED, IGNORED_EVENTS, IMMOVABLE, IDLE_HOSTS, SHARED_SESSION, COPIED_STORE, YIELDED_STORE)
 WARNINGS = (
@@ -36,7 +35,6 @@ WARNINGS = (
     BLOCKED_HOST,
     ENDED_EXCHANGE,
     UNANNOUNCED,
-    SHARED_WORKFLOW,
 )
 
 _HOOK_FOLDER = Path(__file__).with_name("mistake_hook")

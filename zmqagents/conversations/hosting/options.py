@@ -47,7 +47,7 @@ class HostOptions:
     migrate: Migrate | None = None
     max_history: int = DEFAULT_MAX_HISTORY
     max_replaceable: int = 1
-    stream: bool = True
+    stream: bool | None = None
     options: OptionsOf | None = None
     approvers: Mapping[str, str] = field(default_factory=dict)
     media_types: Sequence[str] | None = None
@@ -89,9 +89,11 @@ class HostOptions:
             raise ConfigError(f"publish_to={self.publish_to!r:.80}: write a topic type, such as 'turns'")
         _check_count("max_history", self.max_history, "turns")
         _check_count("max_replaceable", self.max_replaceable, "messages")
-        for name in ("stream", "frontend_tools", "reasoning", "citations", "approvers_see_message"):
+        for name in ("frontend_tools", "reasoning", "citations", "approvers_see_message"):
             if not isinstance(getattr(self, name), bool):
                 raise ConfigError(f"{name}={getattr(self, name)!r:.80}: write True or False")
+        if not isinstance(self.stream, bool | None):
+            raise ConfigError(f"stream={self.stream!r:.80}: write True or False")
         if not isinstance(self.keep_failed, bool | None):
             raise ConfigError(f"keep_failed={self.keep_failed!r:.80}: write True, False or None")
         for name, arguments in _FUNCTIONS.items():

@@ -69,7 +69,7 @@ export class Transcript {
       this.#open.delete(source);
     } else if (message?.kind === kind && this.isOpen(message)) {
       message.text += text;
-    } else if (text) {
+    } else if (text && !this.parts.some(part => part.isWhole && part.text === text)) {
       this.parts.push({ kind, source, text });
       this.#open.set(source, this.parts.at(-1));
     }
@@ -86,7 +86,9 @@ export class Transcript {
 
   #addCustom({ data, source }) {
     if (data?.[SHARED_STATE]) this.sharedState = data[SHARED_STATE];
-    else if (typeof data?.[UNSTREAMED] === "string") this.#add({ kind: "text", source, text: data[UNSTREAMED] });
-    else this.parts.push({ kind: "custom", source, data });
+    else if (typeof data?.[UNSTREAMED] === "string") {
+      // If it becomes the answer, it arrives once more as a delta.
+      this.#add({ kind: "text", source, text: data[UNSTREAMED], isWhole: true });
+    } else this.parts.push({ kind: "custom", source, data });
   }
 }
