@@ -25,7 +25,6 @@ YIELDED_STORE = "store-yielded"
 IGNORED_EVENTS = "events-ignored"
 IMMOVABLE = "movable-ineffective"
 IDLE_HOSTS = "hosts-idle"
-SHARED_WORKFLOW = "workflow-shared"
 # No crash or partition causes these, so tools/chaos fails on them too.
 OF_DESIGN = (NOT_PERSISTED, IGNORED_EVENTS, IMMOVABLE, IDLE_HOSTS, COPIED_STORE, YIELDED_STORE)
 WARNINGS = (
@@ -35,7 +34,6 @@ WARNINGS = (
     BLOCKED_HOST,
     ENDED_EXCHANGE,
     UNANNOUNCED,
-    SHARED_WORKFLOW,
 )
 
 _HOOK_FOLDER = Path(__file__).with_name("mistake_hook")

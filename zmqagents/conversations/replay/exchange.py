@@ -24,7 +24,7 @@ CHANGES = "exchange_changes"
 
 
 class ExchangeChanges:
-    """Watches one run's object, such as ``{"deps": deps}``, except for the ``lasting`` paths, which the state stores."""
+    """Watches one run's object, such as ``{"deps": deps}``, but not the ``lasting`` paths, which the state stores."""
 
     def __init__(self, roots: dict[str, Any], lasting: Collection[list[str]] = ()) -> None:
         self._roots = roots
