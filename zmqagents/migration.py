@@ -37,7 +37,9 @@ with importing_extra("agentchat", "agent-framework"):
     )
 from autogen_core import CancellationToken
 
-from zmqagents.agent_framework.streams import Asked, StreamedAgent, as_stream
+from zmqagents._tasks import iterate_with, setting
+from zmqagents.agent_framework import guardrails
+from zmqagents.agent_framework.streams import Asked, StreamedAgent, as_stream, is_stream_optional
 from zmqagents.agentchat.compat import ChatToken
 from zmqagents.agentchat.seat import ChatSnapshot, Seat
 
@@ -103,6 +105,7 @@ class TeamParticipant(BaseChatAgent):
     def __init__(self, agent: SupportsAgentRun) -> None:
         name = re.sub(r"\W", "_", agent.name or agent.id)
         super().__init__(name, agent.description or f"The agent {name}")
+        guardrails.install_patches()
         self._agent = agent
         self._session = agent.create_session()
 
@@ -121,9 +124,11 @@ class TeamParticipant(BaseChatAgent):
     ) -> AsyncGenerator[BaseAgentEvent | BaseChatMessage | Response]:
         """Run the agent on the messages, and yield its chunks of text and then its response."""
         with _cancelled_by(cancellation_token):
-            given = self._agent.run(_to_framework(messages), stream=True, session=self._session)
-            async with await as_stream(given) as stream:
-                async for update in stream:
+            # A team always calls this method, so the stream is not the application's choice.
+            with setting(is_stream_optional, value=True):
+                stream = await as_stream(self._agent.run(_to_framework(messages), stream=True, session=self._session))
+            async with stream:
+                async for update in iterate_with(is_stream_optional, value=True, items=stream):
                     if update.text:
                         yield ModelClientStreamingChunkEvent(content=update.text, source=self.name)
                 response = await stream.get_final_response()

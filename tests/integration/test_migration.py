@@ -23,6 +23,8 @@ from autogen_core.models import LLMMessage
 from autogen_ext.models.replay import ReplayChatCompletionClient
 
 from examples.agent_framework_workflow.scripted import ScriptedClient
+from tests.differential.probe import Probe
+from tests.differential.test_agent_framework import redact_run, vault
 from tests.integration.agentchat.test_remote_agent import Notes
 from tests.support.clusters import Cluster, within
 from zmqagents import agent_framework, agentchat
@@ -51,6 +53,14 @@ def heard(one: Agent[Any], turn: int) -> list[tuple[str | None, str]]:
 
 async def memory(agent: AssistantAgent) -> list[LLMMessage]:
     return await agent.model_context.get_messages()
+
+
+async def test_team_does_not_stream_a_new_agent_past_its_middleware() -> None:
+    guarded = vault(Probe(), middleware=[redact_run])
+    events = [
+        event async for event in RoundRobinGroupChat([TeamParticipant(guarded)], max_turns=1).run_stream(task="Hi")
+    ]
+    assert ("hunter2" in str(events), events[-1].messages[-1].content) == (False, "It is ***")
 
 
 async def test_new_agent_takes_part_in_an_old_team_and_is_saved_with_it() -> None:

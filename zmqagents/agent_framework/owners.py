@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import wraps
-from typing import Any, NamedTuple
+from typing import Any
 
 from agent_framework import (
     AgentSession,
@@ -25,6 +25,7 @@ from agent_framework import (
 from zmqagents.agent_framework.compat import EXECUTOR_ATTRIBUTES, WORKFLOW_KEYS
 from zmqagents.agent_framework.contents import executors_with_history, workflows_in, workflows_with_history
 from zmqagents.conversations.context import current_context
+from zmqagents.conversations.ownership import claim
 from zmqagents.conversations.turn import Turn, current_turn
 from zmqagents.runtime.api.agents import patch
 
@@ -50,26 +51,6 @@ class SharedMemoryError(MiddlewareFailure):
     """Ends the run, whereas any other exception in a tool becomes its result. Callers get a TypeError."""
 
 
-class _Owner(NamedTuple):
-    """What all uses of an object have had in common."""
-
-    conversation: str | None
-    user: str | None
-
-
-def _claim(memory: object, attribute: str, conversation: str, user: str | None = None) -> bool:
-    """Note a use, and return True, unless the uses would have neither one conversation nor one user."""
-    earlier = vars(memory).setdefault(attribute, _Owner(conversation, user))
-    common = _Owner(
-        conversation=conversation if earlier.conversation == conversation else None,
-        user=user if earlier.user == user else None,
-    )
-    if common == (None, None):
-        return False
-    vars(memory)[attribute] = common
-    return True
-
-
 def claim_checkpointed(agent: object, conversation: str) -> None:
     """Reserve an agent's workflows and executors for a conversation. Raises TypeError if another has any of them."""
     with_history = workflows_with_history(agent)
@@ -80,11 +61,11 @@ def claim_checkpointed(agent: object, conversation: str) -> None:
     # A new workflow can have old executors, and a new executor an old session.
     for executor in executors_with_history(agent):
         for part in (executor, getattr(executor, "_session", None)):
-            if part is not None and not _claim(part, _CHECKPOINTED_FOR, conversation):
+            if part is not None and not claim(vars(part), _CHECKPOINTED_FOR, conversation, None):
                 raise TypeError(_SHARED_EXECUTOR.format(executor.id))
     checkpointed = [inner.workflow for inner in (agent, *with_history) if isinstance(inner, WorkflowAgent)]
     for workflow in workflows_in(checkpointed):
-        if not _claim(workflow, _CHECKPOINTED_FOR, conversation):
+        if not claim(vars(workflow), _CHECKPOINTED_FOR, conversation, None):
             raise TypeError(SHARED_WORKFLOW)
 
 
@@ -106,7 +87,8 @@ def _claim_for_turn(memory: object) -> bool:
     if turn is None:
         return True
     user = None if turn.user is None else turn.user.id
-    return _claim(memory, _RUN_FOR, turn.conversation or turn.id, user)  # a call without a session has no conversation
+    conversation = turn.conversation or turn.id  # a call without a session has none
+    return claim(vars(memory), _RUN_FOR, conversation, user)
 
 
 def _conversations_turn() -> Turn | None:

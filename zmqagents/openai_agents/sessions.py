@@ -10,11 +10,12 @@ import inspect
 import threading
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from agents import OpenAIConversationsSession
 
 from zmqagents.conversations import Turn
+from zmqagents.conversations.ownership import claim
 
 MAX_CLAIMS = 10_000  # of each table; the least recently used goes, and a shared memory is used often
 
@@ -25,14 +26,7 @@ SHARED_SESSION = (
 _ATTRIBUTE = "_zmqagents_claims"
 
 
-class _Owner(NamedTuple):
-    """What all turns that have used a memory have in common. Each field is None if they differ in it."""
-
-    user: str | None
-    conversation: str | None
-
-
-_by_address: dict[object, _Owner] = {}
+_by_address: dict[object, Any] = {}
 _lock = threading.Lock()  # a synchronous tool starts its run in a thread
 
 
@@ -72,17 +66,11 @@ def _address_in_file(session: Any) -> tuple[Path, str, str] | None:
     return Path(path).absolute(), session.messages_table, session.session_id
 
 
-def _claim(claims: dict[object, _Owner], key: object, turn: Turn) -> bool:
+def _claim(claims: dict[object, Any], key: object, turn: Turn) -> bool:
     user = None if turn.user is None else turn.user.id
     with _lock:
-        owner = claims.pop(key, _Owner(user, turn.conversation))
-        shared = owner
-        if owner.user != user:
-            shared = shared._replace(user=None)
-        if owner.conversation != turn.conversation:
-            shared = shared._replace(conversation=None)
-        is_granted = shared != _Owner(None, None)
-        claims[key] = shared if is_granted else owner
+        is_granted = claim(claims, key, turn.conversation, user)
+        claims[key] = claims.pop(key)  # the most recently used comes last
         if len(claims) > MAX_CLAIMS:
             del claims[next(iter(claims))]
     return is_granted
