@@ -126,7 +126,7 @@ class BlockingConversation:
         return self._run(lambda chat: chat.export_messages())
 
     def history(self, last: int | None = None, *, before: str | None = None) -> list[HistoryEntry]:
-        """Return the input and the response of each finished turn, or of the ``last`` ones ``before`` a turn."""
+        """Return the input and the response of the ``last`` finished turns, as ``Conversation.history`` does."""
         return self._run(lambda chat: chat.history(last, before=before))
 
     def pending(self) -> list[InputRequest]:

@@ -227,8 +227,9 @@ def export(
     """Print all states, reminders and jobs, each as one line of JSON.
 
     With --user, a line with `agent` holds one of the user's agents or conversations: its `state`, and any `title` and
-    `metadata`. A conversation's turns are under `latest_turns` in its state, newest first. A line with `job` or
-    `reminder` has a message and its result. Jobs at the user's own agents also list their steps.
+    `metadata`. A conversation's turns are under `latest_turns` in its state, newest first. Older ones, and the whole
+    of each that is `archived` there, follow as lines with `turn`. A line with `job` or `reminder` has a message and its
+    result. Jobs at the user's own agents also list their steps.
 
     That copy is not a backup. It lacks events, the states of shared agents, and jobs that ran there without a user.
     """

@@ -6,7 +6,8 @@ The structs have only the members that are shown, so that decoding skips large f
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping
+import sys
+from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -14,7 +15,10 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from zmqagents.conversations.history.transcript import TRANSCRIPT_KEY
+from zmqagents.conversations.history.archive import Archive, Extent, GetRecords
+from zmqagents.conversations.history.pages import HistoryPages
+from zmqagents.conversations.history.stored_turns import StoredTurn
+from zmqagents.conversations.history.transcript import TRANSCRIPT_KEY, Transcript
 from zmqagents.conversations.messages import ConversationTurn, ExtendedConversationTurn
 from zmqagents.runtime.api.reports import RequestSummary, TokenUsage
 
@@ -35,6 +39,7 @@ class _ListedTurn(Struct):
     input: _ListedInput
     cancelled: bool = False
     stopped: bool = False
+    archive: Extent | None = None
 
 
 class _AskingResponse(Struct):
@@ -77,8 +82,11 @@ def _transcript_in[T](state: bytes | Mapping[str, Any], form: type[T]) -> T:
     return form()
 
 
-def summary_of(state: bytes | Mapping[str, Any]) -> tuple[str, str]:
-    """Return the time of a conversation's last turn, and the start of its user's first text. Both may be empty."""
+def summary_of(state: bytes | Mapping[str, Any]) -> tuple[str, str, int]:
+    """Return the time of a conversation's last turn, the start of its user's first text, and its archive's size.
+
+    Both texts may be empty.
+    """
     # Each turn's commit comes here with the state in memory, of which only the turns that are read get converted.
     form: Any = _SavedTranscript if isinstance(state, Mapping) else _ListedTranscript
     turns = _transcript_in(state, form).latest_turns
@@ -86,11 +94,27 @@ def summary_of(state: bytes | Mapping[str, Any]) -> tuple[str, str]:
     texts = (turn.input.text for turn in listed if not (turn.cancelled or turn.input.notice))
     try:
         first = next(filter(None, texts), "")
-        updated = msgspec.convert(turns[0], _ListedTurn).finished if turns else ""
+        newest = msgspec.convert(turns[0], _ListedTurn) if turns else None
     except ValueError:  # the application has loaded a damaged state
-        return "", ""
+        newest = None
+    if newest is None:
+        return "", "", 0
+    archived_bytes = 0 if newest.archive is None else newest.archive.size_bytes
     title = " ".join(first[: 4 * MAX_TITLE_CHARS].split())[:MAX_TITLE_CHARS]
-    return updated, title.encode(errors="replace").decode()
+    return newest.finished, title.encode(errors="replace").decode(), archived_bytes
+
+
+async def archived_turns(agent: str, state: bytes, get_records: GetRecords) -> AsyncIterator[StoredTurn]:
+    """Yield the turns that a conversation's state lacks, or has without their contents, newest first."""
+    if not any(turn.archive for turn in _transcript_in(state, _ListedTranscript).latest_turns):
+        return
+    transcript = Transcript.of(json.loads(state)[TRANSCRIPT_KEY])
+    pages = HistoryPages(transcript, {}, Archive(agent, get_records), max_history=None, max_message_bytes=sys.maxsize)
+    is_in_state = [False] * (pages.stop - len(transcript.turns)) + ["archived" not in turn for turn in transcript.turns]
+    for number in reversed(range(pages.start, pages.stop)):
+        if not is_in_state[number]:
+            for turn in (await pages.before(number + 1, 1, is_whole=True)).turns:  # singly, since each may be large
+                yield turn
 
 
 def owners_requests(agent: str, state: bytes) -> list[RequestSummary]:

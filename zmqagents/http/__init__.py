@@ -16,7 +16,7 @@ Limits of the JSON routes:
   ``replaces`` and ``through`` name them.
 - ``?last=0`` omits the history. If the host's ``max_replaceable`` is above 1, a conversation lists the messages that
   can be edited as ``replaceable``.
-- ``truncated`` marks an old turn whose content the history has dropped. It is unrelated to ``cut_off``.
+- ``truncated`` marks an old turn that lacks some of its content. It is unrelated to ``cut_off``.
 - A turn's ``/retry`` gets a 409 if the turn is no longer the last, was kept, or carried answers.
 - A running turn sends no ``changed`` event. A failed or cancelled one may not send it.
 - A stream of changes doesn't load its conversation. Its keep-alives come every 15 seconds, so a client that isn't a
@@ -44,7 +44,7 @@ Limits of the AI SDK's routes:
 - A failed turn that a new message has kept also has ``metadata.stopped``.
 - A turn counts as refused, and is left out of the history, if its own tool raises an error for which the server
   responds with a 409, such as ``JobConflictError`` or another conversation's ``InputRequiredError``.
-- ``max_history`` has to cover a message's turn and all turns that answer its requests.
+- A ``max_history`` has to cover a message's turn and all turns that answer its requests.
 - An answer uploads the assistant's whole message, so that one message has to fit into ``max_body_bytes``.
 - A stopping server ends a stream after 15 seconds, with an error that names ``resumeStream()``.
 

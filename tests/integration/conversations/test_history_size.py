@@ -1,4 +1,4 @@
-"""The history is bounded in bytes, and shares what it can with the agent's state."""
+"""The history in a conversation's state is bounded in bytes, and shares what it can with the agent's state."""
 
 import base64
 import random
@@ -108,7 +108,7 @@ async def test_outputs_that_repeat_the_state_are_stored_once(start):
     assert await stored_bytes(runtime) < 220_000  # the state, and the latest output
 
 
-async def test_bound_drops_the_oldest_large_contents_but_no_id(start):
+async def test_bound_moves_the_oldest_large_contents_out_of_the_state(start):
     runs = []
 
     def respond(turn):
@@ -125,8 +125,9 @@ async def test_bound_drops_the_oldest_large_contents_but_no_id(start):
 
     assert await stored_bytes(runtime) < LIMIT_BYTES // 4
     assert [entry.text for entry in history[::2]] == runs
-    assert [entry.truncated for entry in history[::2]] == [True] * 13 + [False] * 2
-    assert await ann.send(**message(0)) == TurnResponse("Fine.", truncated=True)
+    assert [list(entry.files) for entry in history[::2]] == [message(number)["files"] for number in range(15)]
+    assert not any(entry.truncated for entry in history)
+    assert await ann.send(**message(0)) == TurnResponse("Fine.", output=noise(25_000, 1).hex())
     with pytest.raises(JobConflictError):
         await ann.submit(**message(0) | {"files": message(1)["files"]})
     assert len(runs) == 15
@@ -155,16 +156,16 @@ async def test_long_arguments_and_results_are_abridged_and_marked(hosted):
     assert long.arguments == {"page": 1, "text": long.result}
 
 
-async def test_bound_drops_large_calls_before_any_text(cluster, store):
+async def test_bound_moves_large_calls_out_of_the_state(cluster, store):
     runtime = await cluster.host(state=store, max_message_bytes=LIMIT_BYTES)
     await host(runtime, PlainAgent(copy_pages), adapter=PlainAdapter)
     ann = Conversation(runtime, "plain", "ann")
     for _ in range(5):
         await ann.send(data=[4_000] * 10)
-    oldest = (await ann.history())[1]
+    history = await ann.history()
 
     assert await stored_bytes(runtime) < LIMIT_BYTES // 4
-    assert (oldest.truncated, oldest.messages) == (True, (TurnMessage("text", "Copied."),))
+    assert history[1].messages == history[-1].messages
 
 
 async def test_history_never_fails_a_turn_whose_own_state_fits(start):
@@ -176,7 +177,7 @@ async def test_history_never_fails_a_turn_whose_own_state_fits(start):
         assert len((await ann.send("x" * length, turn_id=str(length))).text) == length
     _, ann = await start(respond, max_message_bytes=LIMIT_BYTES)
 
-    assert [entry.turn_id for entry in (await ann.history())[::2]] == ["100000", "100001", "1"]
+    assert [len(entry.text) for entry in (await ann.history())[::2]] == [100_000, 100_001, 1]
 
 
 async def test_history_of_0_3_0_loses_nothing_to_the_bound(start):

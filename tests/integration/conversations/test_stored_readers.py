@@ -48,10 +48,10 @@ async def test_request_for_the_owner_is_read_beside_one_for_approvers(hosted, th
 
 @pytest.mark.parametrize("state", [b"", b"{", b"[]", b'{"count":1}', b'{"conversation":["Hi"]}'])
 def test_state_of_another_agent_shows_nothing(state):
-    assert inspection.summary_of(state) == ("", "")
+    assert inspection.summary_of(state) == ("", "", 0)
     assert (inspection.owners_requests("a/1", state), inspection.kept_turns(state)) == ([], set())
 
 
 @pytest.mark.parametrize("transcript", [None, ["Hi"], {"latest_turns": 7}, {"latest_turns": [{"id": "1"}]}])
 def test_damaged_state_in_memory_has_an_empty_summary(transcript):
-    assert inspection.summary_of({"conversation": transcript}) == ("", "")
+    assert inspection.summary_of({"conversation": transcript}) == ("", "", 0)

@@ -150,6 +150,16 @@ async def test_oversized_chat_stores_nothing(cluster, store, chars, error):
     assert (await chat.history(), await chat.import_messages(dialogue("Hi"))) == ([], True)
 
 
+async def test_long_import_keeps_its_oldest_turns_and_is_recognized_among_them(open_chat, monkeypatch):
+    monkeypatch.setattr("zmqagents.conversations.history.transcript.LATEST_TURNS", 1)
+    chat = await open_chat(graph_of())
+    assert await chat.import_messages(dialogue(*"abcd"))
+    [latest, _] = await chat.history()
+    await chat.send("e")
+    assert not await chat.import_messages(dialogue(*"abcd"))
+    assert [entry.text for entry in await chat.history(before=latest.turn_id)] == ["a", "b"]
+
+
 async def test_second_import_changes_nothing_after_the_chat_has_gone_on(open_chat):
     chat = await open_chat(graph_of(), max_history=2)
     old = dialogue(*"abcdef")

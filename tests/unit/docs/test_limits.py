@@ -14,8 +14,7 @@ from zmqagents._text import MAX_TEXT_CHARS
 from zmqagents.cli import state
 from zmqagents.conversations.client.labels import MAX_METADATA_BYTES, MAX_TITLE_CHARS
 from zmqagents.conversations.history.message_log import MAX_VALUE_CHARS
-from zmqagents.conversations.history.transcript import MAX_EARLIER_UNDO_BYTES
-from zmqagents.conversations.hosting.options import DEFAULT_MAX_HISTORY
+from zmqagents.conversations.history.transcript import LATEST_TURNS, MAX_EARLIER_UNDO_BYTES
 from zmqagents.conversations.hosting.snapshot import MAX_HISTORY_BYTES
 from zmqagents.forwarder.settings import DEFAULT_MAX_PEERS
 from zmqagents.http import bodies, create_app
@@ -65,8 +64,8 @@ CONSTANTS = {
     "One agent's running jobs, in the whole cluster": [PER_AGENT, PER_AGENT * WEIGHT_BYTES],
     "A type's running jobs and turns, on one host": [PER_TYPE, PER_TYPE * WEIGHT_BYTES],
     "The same, with messages of 2 MiB or more": [PER_TYPE // PER_AGENT],
-    "The history's turns": [DEFAULT_MAX_HISTORY],
-    "The history's size": [MAX_HISTORY_BYTES],
+    "The turns that `history()` returns": [LATEST_TURNS],
+    "A function's `history()`": [LATEST_TURNS, MAX_HISTORY_BYTES],
     "A tool's argument or result in the history": [MAX_VALUE_CHARS],
     "What is stored to edit earlier messages": [MAX_EARLIER_UNDO_BYTES],
     "A title": [MAX_TITLE_CHARS],

@@ -51,15 +51,15 @@ class MessageTransfer:
         state = self._snapshot.state
         return ConversationExport(self._framework, await self._format.exported(self._adapter, state) if state else [])
 
-    async def begin_with(self, given: ConversationImport, cluster: ZmqAgentRuntime, max_history: int) -> bool:
+    async def begin_with(self, given: ConversationImport, cluster: ZmqAgentRuntime) -> bool:
         """Replace the state and the history of an unused conversation. Returns False for a repeat."""
         if given.values and self._framework != "langgraph":
             raise ValueError(f"only a graph takes keys beside its messages: leave out {sorted(given.values)}")
         messages = self._load(given.messages)
         turns = _turns_of(self._format.parts_of(messages), given.time)
-        old = self._snapshot.transcript
-        if old.index_of(turns[-1]["id"]) is not None:
+        if await self._snapshot.pages().number_of(turns[-1]["id"]) is not None:
             return False
+        old = self._snapshot.transcript
         # A state from `agent_load_state` has no history, which importing its own messages adds.
         known = self._load((await self.export()).messages)
         has_other_state = known and (known != messages or given.values)
@@ -71,7 +71,7 @@ class MessageTransfer:
                 f"{self._snapshot.id} has other turns: import under another id, or delete() it first"
             )
         state = self._snapshot.state if known else await self._format.state_of(self._adapter, messages, given.values)
-        self._snapshot.advance(state, replace(old, turns=turns[-max_history:]).moved(Move.RESPOND))
+        self._snapshot.advance(state, replace(old, turns=turns).moved(Move.RESPOND))
         return True
 
     def _load(self, data: list[Any]) -> list[Any]:

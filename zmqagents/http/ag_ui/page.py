@@ -25,6 +25,7 @@ from zmqagents.conversations import File
 from zmqagents.http.ag_ui.messages import Message, as_text, card_messages, text_message
 from zmqagents.http.ag_ui.runs import PartSource, ThreadMessage
 from zmqagents.http.bodies import encode_json
+from zmqagents.http.history import needs_link
 from zmqagents.http.threads.starter import message_id_of
 from zmqagents.http.threads.thread import Card, Item, Thread, UserMessage
 
@@ -97,7 +98,7 @@ class ClientPage:
 
     def _shows(self, snapshot: list[Message], *, is_end: bool = False) -> bool:
         own = list(self.messages.values())
-        # The page may have turns beyond `max_history`. Before a thread's only turn, they are of a deleted conversation.
+        # The page may have turns before those read. Before a thread's only turn, they are of a deleted conversation.
         if is_end or sum(message["role"] == "user" for message in snapshot) > 1:
             own = list(dropwhile(lambda message: message["id"] != snapshot[0]["id"], own))
         # Clients choose the position of a result, and assistant-ui merges calls into the messages around them.
@@ -192,7 +193,7 @@ class _Snapshot:
         turn_id, given = message
         parts = [{"type": "text", "text": given.text}] if given.text else []
         for number, file in enumerate(given.files):
-            if len(file.content or b"") <= self._left_file_bytes:
+            if not needs_link(file, self._left_file_bytes):
                 self._left_file_bytes -= len(file.content or b"")
                 parts.append(_file_part(file))
             else:

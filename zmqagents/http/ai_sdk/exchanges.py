@@ -8,6 +8,7 @@ from itertools import takewhile
 from typing import NamedTuple
 
 from zmqagents.conversations import HistoryEntry, TurnInput
+from zmqagents.conversations.history import transcript
 from zmqagents.http.ai_sdk.answer import AssistantMessage, ShowFile, file_part
 from zmqagents.http.pending import PendingTurn, read_pending
 from zmqagents.http.threads.starter import message_id_of
@@ -74,7 +75,7 @@ class RecentExchanges(NamedTuple):
 
 
 async def read_exchanges(chat: MaskedConversation, count: int | None, until: str | None = None) -> RecentExchanges:
-    """Read at least ``count`` exchanges, or all for None. With ``until``, count from before that message."""
+    """Read at least ``count`` exchanges, by default the latest 1,000. With ``until``, count from before it."""
 
     async def read_history(turns: list[PendingTurn]) -> list[HistoryEntry]:
         if any(turn.state == "cancelled" for turn in turns):
@@ -110,13 +111,21 @@ async def _history_with(chat: MaskedConversation, count: int | None, wanted: set
     if count is None:
         return await chat.history()
     turns = max(count, 1)
+    history = page = await chat.history(turns)
     while True:
-        history = await chat.history(turns)
         ids = [exchange.message_id for exchange in _exchanges_of(history) if exchange.given.answers is None]
         has_enough = len(ids) >= max(count, 1) and wanted.issubset(ids[count:])
-        if has_enough or len(history) < 2 * turns:
+        if has_enough or len(page) < 2 * min(turns, transcript.LATEST_TURNS):
             return history
         turns *= FIRST_SEARCHED_TURNS
+        if len(history) < 2 * transcript.LATEST_TURNS:  # an edit may change these turns, so they are read together
+            history = page = await chat.history(turns)
+            continue
+        try:
+            page = await chat.history(turns, before=history[0].turn_id)
+        except ValueError:  # it was deleted meanwhile
+            return history
+        history = page + history
 
 
 def _exchanges_of(history: list[HistoryEntry]) -> list[Exchange]:

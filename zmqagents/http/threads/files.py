@@ -14,9 +14,10 @@ from zmqagents.conversations import Conversation, File
 from zmqagents.errors import JobNotFoundError
 from zmqagents.http.access import check_id
 from zmqagents.http.bodies import invalid_field
+from zmqagents.http.history import read_turn
 from zmqagents.http.problems import ProblemError
 from zmqagents.http.routing import app_path, client_origin
-from zmqagents.http.turns import history_since, input_of
+from zmqagents.http.turns import input_of
 
 MAX_LINKED_TURNS = 8  # each costs a query of the history
 
@@ -78,7 +79,7 @@ async def file_response(request: Request, chat: Conversation) -> Response:
 async def _files_of(chat: Conversation, turn_id: str) -> Sequence[File]:
     """Return the files of a turn's message and response."""
     try:
-        entries = await history_since(chat, turn_id)
+        entries = await read_turn(chat, turn_id)
         return (
             entries[0].files + entries[1].files if entries else (await input_of(await chat.turn(turn_id).job())).files
         )

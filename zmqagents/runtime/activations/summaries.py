@@ -21,8 +21,8 @@ from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.schema import CHANGED_SUMMARIES, summary_keys_of
 from zmqagents.state.records import MAX_NUMBER, StoredRecord, Write
 
-Summarize: TypeAlias = Callable[[bytes | Mapping[str, Any]], tuple[str, str]]
-"""A function that returns the last update time and the title of a conversation, given its state, encoded or not."""
+Summarize: TypeAlias = Callable[[bytes | Mapping[str, Any]], tuple[str, str, int]]
+"""A function that returns a conversation's last update time, title and archived bytes, given its state in any form."""
 
 
 class StateSummary(Struct, frozen=True, array_like=True):
@@ -40,6 +40,14 @@ def summarizer_of(cls: type | None) -> Summarize | None:
     return getattr(cls, "_summarize", None)
 
 
+def summary_from(
+    agent: AgentKey, state: bytes, summarize: Summarize, saved: Mapping[str, Any] | None = None
+) -> StateSummary:
+    """Return the summary of a state. Its size includes the conversation's archive."""
+    updated, title, archived_bytes = summarize(state if saved is None else saved)
+    return StateSummary(agent, len(state) + archived_bytes, updated, title)
+
+
 def summary_writes(
     agent: AgentKey, state: bytes, summarize: Summarize, saved: Mapping[str, Any] | None = None
 ) -> list[Write]:
@@ -50,7 +58,7 @@ def summary_writes(
     keys = summary_keys_of(agent)
     if not state:
         return [Write(key, None, None) for key in keys.values()]
-    summary = StateSummary(agent, len(state), *summarize(state if saved is None else saved))
+    summary = summary_from(agent, state, summarize, saved)
     header = msgspec.msgpack.encode(summary, enc_hook=to_base_type)
     version = zlib.crc32(header) + 1
     return [
