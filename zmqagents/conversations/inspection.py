@@ -15,7 +15,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from zmqagents.conversations.history.archive import Archive, Extent, GetRecords
+from zmqagents.conversations.history.archive import Archive, Extent, ReadRecords
 from zmqagents.conversations.history.pages import HistoryPages
 from zmqagents.conversations.history.stored_turns import StoredTurn
 from zmqagents.conversations.history.transcript import TRANSCRIPT_KEY, Transcript
@@ -104,12 +104,12 @@ def summary_of(state: bytes | Mapping[str, Any]) -> tuple[str, str, int]:
     return newest.finished, title.encode(errors="replace").decode(), archived_bytes
 
 
-async def archived_turns(agent: str, state: bytes, get_records: GetRecords) -> AsyncIterator[StoredTurn]:
+async def archived_turns(state: bytes, read_records: ReadRecords) -> AsyncIterator[StoredTurn]:
     """Yield the turns that a conversation's state lacks, or has without their contents, newest first."""
     if not any(turn.archive for turn in _transcript_in(state, _ListedTranscript).latest_turns):
         return
     transcript = Transcript.of(json.loads(state)[TRANSCRIPT_KEY])
-    pages = HistoryPages(transcript, {}, Archive(agent, get_records), max_history=None, max_message_bytes=sys.maxsize)
+    pages = HistoryPages(transcript, {}, Archive(read_records), max_history=None, max_message_bytes=sys.maxsize)
     is_in_state = [False] * (pages.stop - len(transcript.turns)) + ["archived" not in turn for turn in transcript.turns]
     for number in reversed(range(pages.start, pages.stop)):
         if not is_in_state[number]:

@@ -7,7 +7,7 @@ Turns are numbered from the conversation's first. An archive has these records, 
 - ``id/DIGEST``: the number of the newest such turn with that id.
 
 Records are committed with the state that has given them up. Without a store for records, they stay in memory, and the
-saved state carries as many as fit. ``runtime/durable/retention.py`` deletes an archive that no state names any more.
+saved state carries as many as fit. The runtime deletes an archive that no state names any more.
 
 *Rejected:* a record for each new turn. The latest turns have to be in the state anyway: for repeated ids, for
 ``TurnContext.history``, and for the previous release.
@@ -21,14 +21,13 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, TypeAlias
 
 from zmqagents.conversations.history.stored_turns import size_of
-from zmqagents.runtime.api.records import archive_head_of, archive_record, archives_of
-from zmqagents.state.records import StoredRecord, Write
 
 CARRIED_KEY = "archived_turns"
 """The member of a saved state that carries the records, if no store has them."""
 PAGE_RECORDS = 256  # in one request to the store
 
-GetRecords: TypeAlias = Callable[[Sequence[str]], Awaitable[list[StoredRecord | None]]]
+ReadRecords: TypeAlias = Callable[[Sequence[str]], Awaitable[list[bytes | None]]]
+"""Returns the bodies of a conversation's stored records, by their names."""
 
 
 class Extent(NamedTuple):
@@ -60,10 +59,8 @@ class Extent(NamedTuple):
 class Archive:
     """One conversation's records. Reads include the changes that are not committed yet."""
 
-    def __init__(self, agent: str, get_records: GetRecords) -> None:
-        self.prefix = archives_of(agent)
-        self._agent = agent
-        self._get_records = get_records
+    def __init__(self, read_records: ReadRecords) -> None:
+        self._read_records = read_records
         self._unsent: dict[str, Any] = {}
         """The values that no commit has taken, by name. None stands for a deletion."""
         self._sent: dict[str, Any] = {}
@@ -98,26 +95,16 @@ class Archive:
         stored = [name for name in names if name not in found]
         for start in range(0, len(stored), PAGE_RECORDS):
             page = stored[start : start + PAGE_RECORDS]
-            records = await self._get_records([self.prefix + name for name in page])
-            found.update(zip(page, map(_value_of, records), strict=True))
+            bodies = await self._read_records(page)
+            found.update(zip(page, map(_value_of, bodies), strict=True))
         return [found[name] for name in names]
 
-    def take_writes(self, now_ms: int) -> list[Write]:
-        """Return the writes for the next commit. Call ``note_committed`` after it."""
-        writes = []
-        written_ids = set()
-        for name, value in self._unsent.items():
-            key = self.prefix + name
-            if value is None:
-                writes.append(Write(key, None, None))
-            else:
-                writes.append(Write(key, None, archive_record(key, json.dumps(value).encode())))
-                written_ids.add(name.partition("/")[0])
-        # Not only the first time: the state may have been loaded from elsewhere, without its records.
-        heads = [archive_head_of(self._agent, archive_id, now_ms) for archive_id in written_ids]
+    def take_unsent(self) -> dict[str, bytes | None]:
+        """Return the bodies for the next commit, by name. Call ``note_committed`` after it."""
+        bodies = {name: None if value is None else json.dumps(value).encode() for name, value in self._unsent.items()}
         self._sent.update(self._unsent)
         self.drop_unsent()
-        return writes + [Write(head.key, None, head) for head in heads]
+        return bodies
 
     def note_committed(self) -> None:
         """Note that the store has all the writes that were taken."""
@@ -139,10 +126,10 @@ class Archive:
         return {name: records[name] for name in reversed(names) if name in records}, len(names) - len(records)
 
 
-def _value_of(record: StoredRecord | None) -> Any:
-    if record is None:
+def _value_of(body: bytes | None) -> Any:
+    if body is None:
         return None
     try:
-        return json.loads(record.body or b"")
+        return json.loads(body)
     except ValueError:  # one damaged turn must not hide the others
         return None

@@ -16,7 +16,6 @@ from zmqagents.conversations.hosting.base import is_cluster
 from zmqagents.errors import SerializationError
 from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of
 from zmqagents.runtime.api.serialization import FrozenState, encode_state
-from zmqagents.state.records import StoredRecord
 
 logger = Log()
 
@@ -33,10 +32,10 @@ class Archiver:
     def __init__(self, cluster: ZmqAgentRuntime, agent: AgentId) -> None:
         self._cluster = cluster
         self._id = agent
-        self.archive = Archive(str(agent), partial(_read_records, cluster))
+        self.archive = Archive(partial(_read_records, cluster, agent))
         self._abandoned_ids: list[str] = []
-        self._last_key = ""
-        """That of the latest write. Once it is committed, all are."""
+        self._last_name = ""
+        """That of a record in the latest write. Once it is committed, all are."""
 
     @property
     def _is_stored(self) -> bool:
@@ -71,10 +70,8 @@ class Archiver:
 
         Returns the transcript without those turns.
         """
-        prefix = self.archive.prefix
         for archive_id in self._abandoned_ids if self._is_stored else ():
-            keys = await internals_of(self._cluster).record_keys(f"{prefix}{archive_id}/")
-            self._change(dict.fromkeys(key.removeprefix(prefix) for key in keys))
+            self._change(dict.fromkeys(await internals_of(self._cluster).list_archive(self._id, archive_id)))
         self._abandoned_ids = []
         extent = transcript.archive
         numbers = _surplus(transcript, max_history)
@@ -94,12 +91,12 @@ class Archiver:
         """Add the archive's changes to the commit of this state, or else return a state that carries them."""
         if self._is_stored:
             internals = internals_of(self._cluster)
-            if not internals.has_uncommitted_record(self._id, self._last_key):
+            if not internals.is_writing_archive(self._id, self._last_name):
                 self.archive.note_committed()
             if self.archive.has_unsent:
-                writes = self.archive.take_writes(internals.store.now_ms())
-                internals.write_with_saved_state(self._id, writes)
-                self._last_key = writes[-1].key
+                bodies = self.archive.take_unsent()
+                internals.write_archive(self._id, bodies)
+                self._last_name = next(iter(bodies))
             return stored
         if not self.archive.has_unsent:
             return stored
@@ -119,10 +116,10 @@ class Archiver:
         self.archive.change(state.get(CARRIED_KEY, {}))
 
 
-async def _read_records(cluster: ZmqAgentRuntime, keys: Sequence[str]) -> list[StoredRecord | None]:
+async def _read_records(cluster: ZmqAgentRuntime, agent: AgentId, names: Sequence[str]) -> list[bytes | None]:
     if not is_cluster(cluster):
-        return [None] * len(keys)
-    return await internals_of(cluster).read_records(keys)
+        return [None] * len(names)
+    return await internals_of(cluster).read_archive(agent, names)
 
 
 def _surplus(transcript: Transcript, max_history: int | None) -> range:

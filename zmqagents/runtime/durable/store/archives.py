@@ -10,7 +10,7 @@ Every coroutine raises StoreError if the store fails.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import batched
 
 from zmqagents.protocol.wire.ids import AgentKey
@@ -27,14 +27,22 @@ _HEAD = "~"  # sorts last, so that the purge still finds an archive whose deleti
 _ORPHANED = b"orphaned"
 
 
-def archive_record(key: str, body: bytes) -> StoredRecord:
-    """Return a record of an archive."""
-    return StoredRecord(key, 1, ARCHIVED.name, 0, b"", body)
+def archive_writes(agent: AgentKey, bodies: Mapping[str, bytes | None], now_ms: int) -> list[Write]:
+    """Return the writes that set records, or delete those without a body. A name begins with its archive's id."""
+    prefix = archives_of(agent)
+    writes = [Write(prefix + name, None, None) for name, body in bodies.items() if body is None]
+    kept = {name: body for name, body in bodies.items() if body is not None}
+    records = [StoredRecord(prefix + name, 1, ARCHIVED.name, 0, b"", body) for name, body in kept.items()]
+    # Not only for a new archive: the state may have been loaded from elsewhere, without its records.
+    heads = {f"{prefix}{name.partition('/')[0]}/{_HEAD}" for name in kept}
+    records += [StoredRecord(key, 1, ARCHIVE_HEADS.name, now_ms + CHECK_MS, b"", b"") for key in heads]
+    return writes + [Write(record.key, None, record) for record in records]
 
 
-def archive_head_of(agent: AgentKey, archive_id: str, now_ms: int) -> StoredRecord:
-    """Return the head to commit with an archive's new records."""
-    return StoredRecord(f"{archives_of(agent)}{archive_id}/{_HEAD}", 1, ARCHIVE_HEADS.name, now_ms + CHECK_MS, b"", b"")
+async def read_archive(store: RecordStore, agent: AgentKey, names: Sequence[str]) -> list[bytes | None]:
+    """Return the bodies of the records with these names; None for a missing one."""
+    records = await store.get_records([archives_of(agent) + name for name in names])
+    return [None if record is None else record.body for record in records]
 
 
 async def keys_under(store: RecordStore, prefix: str) -> list[str]:
