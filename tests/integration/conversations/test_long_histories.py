@@ -109,7 +109,11 @@ async def test_paged_history_equals_a_plain_list(start, seed):
         replaces = expected[-1][0] if expected and chance.random() < 0.2 else None
         if replaces:
             expected[-1] = (*expected[-1][:-1], True)
-        await chat.send(f"m{number}", files=files, turn_id=f"t{number}", replaces=replaces)
+        message = {"text": f"m{number}", "files": files, "turn_id": f"t{number}", "replaces": replaces}
+        if seed and chance.random() < 0.5:
+            await (await chat.submit(**message)).result()
+        else:
+            await chat.send(**message)
         expected.append((f"t{number}", f"m{number}", files, output_of(f"m{number}"), False))
         if chance.random() < 0.1:
             _, chat = await restart()
@@ -129,6 +133,14 @@ async def test_history_returns_only_the_latest_turns_in_as_many_messages_as_they
 
     assert [entry.files[0] for entry in (await chat.history())[::2]] == photos[-LATEST:]
     assert await chat.history(100) == await chat.history()
+
+
+async def test_host_that_borrows_its_store_archives_there(start, cluster, store):
+    lender = await cluster.host(state=store, max_message_bytes=LIMIT_BYTES)
+    await fill((await start(state="cluster"))[1])
+
+    assert await archived(lender)
+    assert await photos_in((await start(state="cluster"))[1]) == [photo(number) for number in range(10)]
 
 
 async def test_id_is_a_repeat_only_among_the_latest_turns_and_paging_still_ends(start):
