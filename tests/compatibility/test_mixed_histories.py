@@ -9,7 +9,7 @@ from tests.integration.conversations.plain import PlainAdapter, PlainAgent
 from tests.integration.conversations.test_long_histories import all_entries
 from tests.support.internals import registry_of
 from zmqagents.conversations import Conversation, host
-from zmqagents.runtime.durable.store.archives import keys_under
+from zmqagents.runtime.activations.archives import keys_under
 from zmqagents.runtime.schema import archives_of
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]

@@ -17,10 +17,10 @@ from zmqagents import JobConflictError
 from zmqagents.agentchat import RemoteAgent
 from zmqagents.conversations import Conversation, File, TurnResponse, host
 from zmqagents.http import user_key
+from zmqagents.runtime.activations.archives import CHECK_MS, keys_under
 from zmqagents.runtime.administration import backup
 from zmqagents.runtime.api.client import internals_of
 from zmqagents.runtime.durable import retention
-from zmqagents.runtime.durable.store.archives import CHECK_MS, keys_under
 from zmqagents.runtime.schema import ARCHIVE_HEADS, USAGE, archives_of
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import ABSENT, StoredRecord
