@@ -26,7 +26,6 @@ OptionsOf: TypeAlias = Callable[
     | AbstractAsyncContextManager[_Given],
 ]
 
-DEFAULT_MAX_HISTORY = 1_000
 MAX_TIMEOUT_S = 1e10  # three centuries, so that a record can hold the deadline
 
 _KEY_LISTS = ("input_keys", "output_keys", "shared_state", "persisted_fields")
@@ -45,7 +44,7 @@ class HostOptions:
     expire_s: float | None = None
     version: int | None = None
     migrate: Migrate | None = None
-    max_history: int = DEFAULT_MAX_HISTORY
+    max_history: int | None = None
     max_replaceable: int = 1
     stream: bool = True
     options: OptionsOf | None = None
@@ -87,7 +86,8 @@ class HostOptions:
                 raise ConfigError(f"{name}={keys!r:.80}: write a list, such as ['language']")
         if self.publish_to is not None and not _is_topic_type(self.publish_to):
             raise ConfigError(f"publish_to={self.publish_to!r:.80}: write a topic type, such as 'turns'")
-        _check_count("max_history", self.max_history, "turns")
+        if self.max_history is not None:
+            _check_count("max_history", self.max_history, "turns")
         _check_count("max_replaceable", self.max_replaceable, "messages")
         for name in ("stream", "frontend_tools", "reasoning", "citations", "approvers_see_message"):
             if not isinstance(getattr(self, name), bool):
