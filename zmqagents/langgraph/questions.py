@@ -38,19 +38,11 @@ MAX_MISSES = 2
 MAX_CONCURRENT_MISSES = 5
 
 
-def _path_of(question: Memo) -> str:
-    return f"{question['scope']}/interrupt {question.get('id')}"
-
-
 class Questions:
     """Matches a person's answers to the graph's ``interrupt`` calls, during one attempt at a turn."""
 
-    def __init__(
-        self, saver: TurnSaver, recorder: Recorder, refusals: Refusals, *, bind_answers: bool, ahead: list[str]
-    ) -> None:
+    def __init__(self, saver: TurnSaver, recorder: Recorder, refusals: Refusals, *, bind_answers: bool) -> None:
         self.bind_answers = bind_answers
-        self._ahead = ahead
-        """The turn's ``questions_ahead``, which has each of the newest questions until its task reaches it again."""
         self._saver = saver
         self._memos = saver.memos
         self._recorder = recorder
@@ -76,7 +68,6 @@ class Questions:
                 if "answer" not in question and question["id"] in answers:
                     question["answer"] = answers[question["id"]]
                     self._newest.append(question)
-                    self._ahead.append(_path_of(question))
             # LangGraph shows only one of a task's concurrent questions. The others will be asked again.
             questions[:] = [question for question in questions if "answer" in question]
 
@@ -137,8 +128,6 @@ class Questions:
                 )
             if (answered := self._answered(task, new, unused, has_fixed_position=has_fixed_position)) is not None:
                 self._taken.append(answered)
-                if _path_of(answered) in self._ahead:
-                    self._ahead.remove(_path_of(answered))
                 used.append((task.name, answered))
                 self._refusals.answered(value)
                 for outer in task.and_outer():

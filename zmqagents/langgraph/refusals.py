@@ -4,6 +4,8 @@ When a graph resumes, the middleware gets the reviewer's decisions by calling ``
 ``interrupt_on`` setting has changed in the meantime, the middleware may skip the ``interrupt``, and the rejected tool
 call would run. So this module records each rejected or edited call by tool name and arguments. The call stays blocked
 until the middleware reads a decision on it, or the graph ends.
+
+It also blocks a call whose own ``ask`` for an approval was declined; see ``conversations/replay/declined.py``.
 """
 
 from __future__ import annotations
@@ -14,9 +16,10 @@ from typing import Any
 from langchain_core.messages import ToolMessage
 from langgraph.types import Interrupt
 
+from zmqagents.conversations import ToolResult
 from zmqagents.langgraph.memos import Memo, Memos
 from zmqagents.langgraph.recorder import Recorder
-from zmqagents.langgraph.tasks import digest_of_tool
+from zmqagents.langgraph.tasks import Task, digest_of_tool
 
 _GRAPH = ""  # in place of a task's name: these memos outlast the node that has asked
 
@@ -45,8 +48,11 @@ class Refusals:
             if self._refusal_of(call) is not None:
                 self._recorder.add_memo(_GRAPH, "refusals", {"digest": _digest_of(call)})
 
-    def result_of(self, call: Mapping[str, Any]) -> ToolMessage | None:
-        """Return an error result for a blocked tool call, with a warning, or None if the call may run."""
+    def result_of(self, task: Task, call: Mapping[str, Any]) -> ToolMessage | None:
+        """Return the result of a blocked tool call in this task, with a warning, or None if the call may run."""
+        if task.is_one_call and (text := self._recorder.result_if_declined(task, call["name"])) is not None:
+            self._recorder.put(ToolResult(call["id"], call["name"], text, source=task.source))
+            return ToolMessage(text, name=call["name"], tool_call_id=call["id"])
         if (refusal := self._refusal_of(call)) is None:
             return None
         self._recorder.warn(

@@ -6,7 +6,7 @@ from autogen_agentchat.base import Response
 from autogen_agentchat.messages import TextMessage
 from autogen_core import AgentId, AgentInstantiationContext, SingleThreadedAgentRuntime
 
-from zmqagents import InputRequiredError, JobConflictError, agentchat
+from zmqagents import InputRequiredError, InvalidAnswerError, JobConflictError, agentchat
 from zmqagents.conversations import Conversation, ask
 from zmqagents.conversations.history.transcript import MAX_RECENT
 
@@ -87,7 +87,7 @@ async def test_agent_framework_answers_an_approval_only_with_its_own_response(he
     assert (await ann.run(framework.Message("user", [request.to_function_approval_response(True)]))).text == "Done."
 
 
-async def test_failure_after_agent_frameworks_own_approval_is_reported(here, there, caplog):
+async def test_agent_frameworks_own_approval_continues_after_a_failure_and_cannot_be_changed(here, there):
     framework = pytest.importorskip("agent_framework")
     from examples.agent_framework_workflow.scripted import ScriptedClient
     from zmqagents.agent_framework import RemoteAgent, host
@@ -95,20 +95,25 @@ async def test_failure_after_agent_frameworks_own_approval_is_reported(here, the
     @framework.agent_middleware
     async def fail_after_payment(context, call_next):
         await call_next()
-        if paid:
-            raise ConnectionError
+        if paid and errors:
+            raise errors.pop()
 
-    paid = []
+    paid, errors = [], [ConnectionError()]
     refund = framework.tool(name="refund", approval_mode="always_require")(lambda: paid.append(1))
-    model = ScriptedClient(framework.Content.from_function_call(call_id="1", name="refund", arguments="{}"), "Done.")
+    call = framework.Content.from_function_call(call_id="1", name="refund", arguments="{}")
+    model = ScriptedClient(call, "Lost.", "Done.")
     await host(there, framework.Agent(model, name="desk", tools=[refund], middleware=[fail_after_payment]))
     ann = RemoteAgent(here, "desk", conversation="ann")
     [request] = (await ann.run("Refund it.")).user_input_requests
 
-    with pytest.raises(ConnectionError):
-        await ann.run(framework.Message("user", [request.to_function_approval_response(True)]))
+    def answer(is_approved):
+        return ann.run(framework.Message("user", [request.to_function_approval_response(is_approved)]))
 
-    assert "another answer through a RemoteAgent will repeat them" in caplog.text
+    with pytest.raises(ConnectionError):
+        await answer(True)
+    with pytest.raises(InvalidAnswerError, match="send the same answer again"):
+        await answer(False)
+    assert ((await answer(True)).text, paid) == ("Done.", [1])
 
 
 async def test_factory_can_read_which_conversation_it_serves(there):

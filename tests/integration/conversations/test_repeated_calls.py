@@ -1,4 +1,4 @@
-"""An answer runs the code before its question again. A call to an agent there is replayed, or gives a warning."""
+"""An answer runs the code before its question again. A call to an agent there is replayed, or ``ask`` refuses."""
 
 import asyncio
 import contextlib
@@ -12,13 +12,14 @@ from autogen_core.tools import FunctionTool
 
 from tests.differential.harness import warnings_logged
 from tests.differential.location.frameworks import FRAMEWORKS, build
+from tests.integration.conversations.shops import as_call, as_job
 from tests.twins.records import MemoryRecordStore, RecordData
-from zmqagents import CallTimeoutError, Retry, step
+from zmqagents import CallTimeoutError, JobError, MessageTooLargeError, Retry, idempotent, step
 from zmqagents.conversations import Conversation, FunctionAdapter, Usage, ask, host, recorded
 
 pytestmark = pytest.mark.slow
 
-REPEATED = "an answer has repeated the call to 'worker'"
+UNRECORDED = "the call to 'worker', whose work is not recorded: put that call into a step"
 RECORDED = [name for name in FRAMEWORKS if name != "langgraph"]
 
 
@@ -67,6 +68,20 @@ class Shop:
     async def host_function(self, function):
         await host(self.runtime, function, name="shop", adapter=FunctionAdapter)
 
+    async def host_step(self, function):
+        """Host the function as one step, in which calls are treated as in a tool, but all frameworks are recorded."""
+        await self.host_function(lambda text: step("work", lambda: function(text)))
+
+    async def assert_refused(self, why=UNRECORDED):
+        with pytest.raises(RuntimeError, match=why):
+            await self.chat.send("Go")
+        assert await self.chat.pending() == []
+
+    async def assert_answer_stops(self, why):
+        [request] = (await self.chat.send("Go")).requests
+        with pytest.raises(JobError, match=why):
+            await self.chat.send(answers={request.id: "Yes"})
+
     async def answer(self):
         [request] = await self.chat.pending()
         return await (await self.chat.answer({request.id: "Yes"})).result()
@@ -74,9 +89,6 @@ class Shop:
     async def ask_and_answer(self):
         await (await self.chat.submit("Go")).result()
         return await self.answer()
-
-    def has_warned_once(self, remedy="step()"):
-        return [REPEATED in line and remedy in line for line in self.warnings] == [True]
 
 
 @pytest.fixture
@@ -119,7 +131,7 @@ async def test_answer_replays_a_callee_behind_a_relay_and_in_its_own_recorded(sh
     run = shop.paying_run()
     await add_agent(shop.runtime, lambda: shop.call("payer"))
     await add_agent(shop.runtime, lambda: recorded("pay", run), "payer")
-    await shop.host_function(shop.call_and_ask)
+    await shop.host_step(shop.call_and_ask)
     await shop.ask_and_answer()
     assert (shop.payments, shop.warnings) == (1, [])
 
@@ -199,7 +211,7 @@ class Writer:
                 return await handle(message)
 
         await Worker.register(self._shop.runtime, "worker", lambda: Worker("Writes"))
-        await self._shop.host_function(function)
+        await self._shop.host_step(function)
 
     async def call(self, text, key="default"):
         return await self._shop.runtime.send_message(text, AgentId("worker", key))
@@ -233,7 +245,7 @@ async def test_call_after_a_question_gets_no_record_of_a_call_that_the_replay_ha
 
 
 @pytest.mark.parametrize("varies", ["message", "key"])
-async def test_call_for_a_new_item_runs_with_a_warning(shop, writer, varies):
+async def test_call_for_a_new_item_gets_a_new_draft(shop, writer, varies):
     items = iter([["a", "b"], ["c", "b"]])
 
     async def act(_text):
@@ -244,7 +256,6 @@ async def test_call_for_a_new_item_runs_with_a_warning(shop, writer, varies):
 
     await writer.serve(act, writer.write)
     assert (await shop.ask_and_answer()).text == "3 2"
-    assert shop.has_warned_once()
 
 
 async def test_changed_prompt_gets_no_record_of_another_run_in_its_handler(shop, writer):
@@ -255,14 +266,12 @@ async def test_changed_prompt_gets_no_record_of_another_run_in_its_handler(shop,
 
     await writer.serve(writer.draft_and_ask, handle)
     assert (await shop.ask_and_answer()).text == "draft 3 on cats at 9:05"
-    assert shop.has_warned_once()
 
 
-async def test_changed_prompt_for_the_same_message_gets_the_approved_draft_with_a_warning(shop, writer):
+async def test_changed_prompt_for_the_same_message_gets_the_approved_draft(shop, writer):
     prices = iter([10, 12])
     await writer.serve(writer.draft_and_ask, lambda text: writer.write(f"{text} for {next(prices)}"))
     assert (await shop.ask_and_answer()).text == "draft 1 on cats for 10"
-    assert shop.has_warned_once()
 
 
 async def test_callee_whose_memory_grows_keeps_its_drafts_over_several_questions(shop, writer):
@@ -329,7 +338,7 @@ async def assert_times_out_again(shop, call):
         except TimeoutError, CallTimeoutError:
             return await ask("What instead?")
 
-    await shop.host_function(act)
+    await shop.host_step(act)
     assert ((await shop.ask_and_answer()).text, shop.payments) == ("Yes", 1)
 
 
@@ -348,24 +357,75 @@ async def test_call_that_has_timed_out_in_a_relay_does_so_again(shop):
     assert shop.warnings == []
 
 
-async def test_call_that_times_out_again_warns_if_its_relay_is_still_at_work(shop):
-    async def relay():
-        try:
-            return await shop.call()
-        finally:  # it inherits its caller's deadline, and either of the two timers may fire first
-            await asyncio.sleep(0.1)
-
-    await add_slow_payer(shop)
-    await add_agent(shop.runtime, relay, "relay")
-    await assert_times_out_again(shop, lambda: shop.call("relay", timeout_s=1))
-    assert ["repeated the call to 'relay'" in line for line in shop.warnings] == [True]
+# -- a hosted function's calls are steps -------------------------------------------------------------------------------
 
 
-# -- repeated, with a warning ------------------------------------------------------------------------------------------
+@pytest.mark.parametrize("take", [as_call, as_job])
+async def test_answer_repeats_no_remote_call_of_a_function(shop, wired, take):
+    await add_agent(await wired.host(), shop.paying_run())
+    await shop.runtime.wait_for_agents("worker", 1)
+    await shop.host_function(shop.call_and_ask)
+    [request] = (await take(shop.chat, "Go")).requests
+    assert ((await take(shop.chat, answers={request.id: "Yes"})).text, shop.payments, shop.warnings) == ("Yes", 1, [])
 
 
-@pytest.mark.parametrize("is_streamed", [False, True])
-async def test_function_warns_of_a_repeated_remote_call(shop, wired, is_streamed):
+async def test_answer_repeats_no_turn_that_a_function_has_sent_to_a_hosted_agent(shop):
+    worker = Conversation(shop.runtime, "worker", "ann")
+
+    async def act(text):
+        return (await worker.send(text)).text + await ask("Go on?")
+
+    await host(shop.runtime, lambda text: text, name="worker", adapter=FunctionAdapter)
+    await shop.host_function(act)
+    assert ((await shop.ask_and_answer()).text, len(await worker.history())) == ("GoYes", 2)
+
+
+async def test_retry_repeats_no_call_of_a_function_whose_turn_can_still_be_edited(shop):
+    errors = [ConnectionError()]
+
+    async def act(_text):
+        await shop.call()
+        if errors:
+            raise errors.pop()
+
+    await add_agent(shop.runtime, shop.paying_run())
+    await shop.host_function(act)
+    await as_job(shop.chat, "Go", turn_id="first", retry=Retry(attempts=2))
+    assert shop.payments == 1
+    await shop.chat.send("Edited", replaces="first")
+
+
+async def test_function_stops_if_its_call_has_another_message_after_the_answer(shop):
+    items = iter("ab")
+
+    async def act(_text):
+        await shop.runtime.send_message(next(items), AgentId("worker", "default"))
+        return await ask("Go on?")
+
+    await add_agent(shop.runtime, shop.paying_run())
+    await shop.host_function(act)
+    await shop.assert_answer_stops("the call to worker has another message")
+    assert shop.payments == 1
+
+
+async def test_functions_call_after_a_question_gets_no_response_of_one_that_the_replay_has_skipped(shop):
+    numbers, remembered = itertools.count(1), []
+
+    async def act(_text):
+        if not remembered:
+            remembered.append(await shop.call())
+        await ask("Another?")
+        return await shop.call()
+
+    await add_agent(shop.runtime, lambda: asyncio.sleep(0, next(numbers)))
+    await shop.host_function(act)
+    assert (await shop.ask_and_answer()).text == "2"
+
+
+# -- refused -----------------------------------------------------------------------------------------------------------
+
+
+async def test_ask_raises_after_a_functions_stream_from_a_remote_agent(shop, wired):
     async def stream_and_ask(text):
         async with shop.runtime.stream(text, AgentId("worker", "default")) as parts:
             await parts.answer()
@@ -373,26 +433,14 @@ async def test_function_warns_of_a_repeated_remote_call(shop, wired, is_streamed
 
     await add_agent(await wired.host(), shop.paying_run())
     await shop.runtime.wait_for_agents("worker", 1)
-    await shop.host_function(stream_and_ask if is_streamed else shop.call_and_ask)
-    await shop.ask_and_answer()
-    assert shop.has_warned_once("put that call into a step()")
+    await shop.host_function(stream_and_ask)
+    await shop.assert_refused()
 
 
-async def test_function_warns_of_a_repeated_turn_of_a_hosted_agent(shop):
-    async def act(text):
-        await Conversation(shop.runtime, "worker", "ann").send(text)
-        return await ask("Go on?")
-
-    await host(shop.runtime, lambda text: text, name="worker", adapter=FunctionAdapter)
-    await shop.host_function(act)
-    await shop.ask_and_answer()
-    assert shop.has_warned_once()
-
-
-@pytest.mark.parametrize("work", ["nothing recorded", "graph", "step", "unrecorded call"])
-async def test_function_warns_of_a_local_callee_whose_work_is_not_all_replayed(shop, work):
+@pytest.mark.parametrize("work", ["nothing recorded", "graph", "unrecorded call"])
+async def test_ask_raises_after_a_local_callee_whose_work_is_not_all_recorded(shop, work):
     run, graph = shop.paying_run(), shop.paying_run("langgraph")
-    more = {"graph": graph, "step": lambda: step("mail", list), "unrecorded call": lambda: shop.call("other")}
+    more = {"graph": graph, "unrecorded call": lambda: shop.call("other")}
 
     async def handle():
         if work in more:
@@ -401,25 +449,51 @@ async def test_function_warns_of_a_local_callee_whose_work_is_not_all_replayed(s
 
     await add_agent(shop.runtime, handle)
     await add_agent(shop.runtime, lambda: asyncio.sleep(0), "other")
-    await shop.host_function(shop.call_and_ask)
-    await shop.ask_and_answer()
-    assert shop.has_warned_once()
+    await shop.host_step(shop.call_and_ask)
+    await shop.assert_refused(UNRECORDED.replace("worker", "other") if work == "unrecorded call" else UNRECORDED)
 
 
-async def test_function_warns_although_the_repeated_call_makes_it_skip_its_question(shop):
-    risks = iter(["high", "low"])
+@pytest.mark.parametrize("is_remote", [False, True])
+async def test_idempotent_handler_is_called_again(shop, wired, is_remote):
+    stocks = iter(["5 left", "4 left"])
+
+    class Stock(RoutedAgent):
+        @rpc
+        @idempotent
+        async def on_text(self, message: str, ctx: MessageContext) -> str:
+            return next(stocks)
 
     async def act(_text):
-        return await ask("Go on?") if await shop.call() == "high" else "Skipped"
+        return f"{await shop.call()}, {await ask('Go on?')}"
 
-    await add_agent(shop.runtime, lambda: asyncio.sleep(0, next(risks)))
-    await shop.host_function(act)
-    assert (await shop.ask_and_answer()).text == "Skipped"
-    assert shop.has_warned_once()
+    await Stock.register(await wired.host() if is_remote else shop.runtime, "worker", lambda: Stock("Counts"))
+    await shop.runtime.wait_for_agents("worker", 1)
+    await shop.host_step(act)
+    assert ((await shop.ask_and_answer()).text, shop.warnings) == ("4 left, Yes", [])
 
 
-@pytest.mark.parametrize(("rows", "runs"), [(100, 1), (5_000, 2)])
-async def test_callees_tool_runs_again_with_a_warning_if_its_deps_are_too_large_to_watch(shop, rows, runs):
+async def test_callee_that_charges_in_a_step_and_then_asks_charges_once(shop):
+    charges = []
+
+    async def handle():
+        await step("charge", charges.append, 5)
+        return await ask("Go on?")
+
+    await add_agent(shop.runtime, handle)
+    await shop.host_function(lambda _: shop.call())
+    assert ((await shop.ask_and_answer()).text, charges) == ("Yes", [5])
+
+
+async def test_answer_stops_before_a_callee_that_had_ended_takes_another_step(shop):
+    amounts, charges = iter([5, 6]), []
+    await add_agent(shop.runtime, lambda: step("charge", charges.append, next(amounts)))
+    await shop.host_step(shop.call_and_ask)
+    await shop.assert_answer_stops("would now run the step 'charge' anew")
+    assert charges == [5]
+
+
+@pytest.mark.parametrize("rows", [100, 5_000])
+async def test_callees_deps_are_restored_unless_they_are_too_large_to_watch(shop, rows):
     pydantic_ai = pytest.importorskip("pydantic_ai")
     sizes = []
 
@@ -434,13 +508,15 @@ async def test_callees_tool_runs_again_with_a_warning_if_its_deps_are_too_large_
         sizes.append(len(deps["rows"]))
 
     await add_agent(shop.runtime, handle)
-    await shop.host_function(shop.call_and_ask)
-    await shop.ask_and_answer()
-    assert (sizes, shop.payments) == ([rows + 1] * 2, runs)
-    assert sum(REPEATED in line for line in shop.warnings) == runs - 1
+    await shop.host_step(shop.call_and_ask)
+    if rows == 100:
+        await shop.ask_and_answer()
+        assert (sizes, shop.payments) == ([101, 101], 1)
+    else:
+        await shop.assert_refused()
 
 
-async def test_callee_runs_again_with_a_warning_if_its_results_do_not_fit_into_the_state(wired):
+async def test_turn_fails_instead_of_asking_if_its_callees_results_do_not_fit_into_the_state(wired):
     async def read() -> str:
         """Read a long document."""
         return "x" * (2 << 20)
@@ -449,9 +525,10 @@ async def test_callee_runs_again_with_a_warning_if_its_results_do_not_fit_into_t
     with warnings_logged() as log:
         shop = Shop(runtime, log)
         await add_agent(runtime, build("pydantic_ai", read, "Done")[1])
-        await shop.host_function(shop.call_and_ask)
-        assert (await shop.ask_and_answer()).text == "Yes"
-        assert shop.has_warned_once()
+        await shop.host_step(shop.call_and_ask)
+        with pytest.raises(MessageTooLargeError, match="into a step"):
+            await shop.chat.send("Go")
+        assert await shop.chat.pending() == []
 
 
 async def host_graph(shop, *nodes):
@@ -464,16 +541,13 @@ async def interrupt(text):
     return pytest.importorskip("langgraph.types").interrupt(text)
 
 
-@pytest.mark.parametrize("question", [ask, interrupt])
-async def test_graph_warns_of_a_repeated_call_to_a_graph(shop, question):
+async def test_ask_raises_in_a_node_after_a_call_to_a_graph(shop):
     async def review(_state):
-        await shop.call()
-        await question("Go on?")
+        await shop.call_and_ask("")
 
     await add_agent(shop.runtime, shop.paying_run("langgraph"))
     await host_graph(shop, review)
-    await shop.ask_and_answer()
-    assert shop.has_warned_once("node or @task of its own")
+    await shop.assert_refused()
 
 
 @pytest.mark.parametrize("question", [ask, interrupt])
@@ -496,15 +570,15 @@ async def test_graph_repeats_no_call_of_another_node_or_a_task_or_after_the_ques
     assert (shop.payments, shop.warnings) == (3, [])
 
 
-async def test_tool_warns_of_a_repeated_callee_of_another_framework(shop):
+async def test_ask_after_a_callee_of_another_framework_is_logged_since_the_tools_error_goes_to_the_model(shop):
     async def delegate() -> str:
         """Have an agent work."""
         return await shop.call_and_ask("")
 
     await add_agent(shop.runtime, shop.paying_run("pydantic_ai"))
     await host(shop.runtime, lambda: build("agentchat", delegate, "Done")[0], name="shop")
-    await shop.ask_and_answer()
-    assert shop.has_warned_once("ask before that call")
+    assert (await shop.chat.send("Go")).requests == ()
+    assert [line.name for line in shop.warnings if UNRECORDED in line] == ["ask-refused"]
 
 
 async def test_call_in_a_step_or_after_the_question_and_a_read_of_a_history_give_no_warning(shop):
@@ -535,7 +609,7 @@ async def test_team_on_our_runtime_is_replayed_as_part_of_its_function(shop):
 
     await shop.host_function(act)
     await shop.ask_and_answer()
-    assert (shop.payments, [line for line in shop.warnings if "repeated the call" in line]) == (1, [])
+    assert (shop.payments, await shop.chat.pending()) == (1, [])
 
 
 # -- recording breaks no callee, and no retry --------------------------------------------------------------------------
@@ -549,14 +623,13 @@ async def test_callee_may_run_a_graph_in_recorded(shop):
     assert (shop.payments, shop.warnings) == (1, [])
 
 
-async def test_callee_whose_model_cannot_be_recorded_runs_again_with_a_warning(shop):
+async def test_ask_raises_after_a_callee_whose_model_cannot_be_recorded(shop):
     agents = pytest.importorskip("agents")
     agent, _ = build("openai_agents", look_up, "Done")
     agent.model = type("OpenAIHostedMultiAgentModel", (type(agent.model),), {})()
     await add_agent(shop.runtime, lambda: agents.Runner.run(agent, "Go"))
-    await shop.host_function(shop.call_and_ask)
-    assert (await shop.ask_and_answer()).text == "Yes"
-    assert shop.has_warned_once()
+    await shop.host_step(shop.call_and_ask)
+    await shop.assert_refused()
 
 
 async def look_up() -> str:
@@ -644,7 +717,7 @@ async def test_replay_does_not_overwrite_a_callees_context_that_others_have_chan
 
     agent, _ = build("openai_agents", book, "Done")
     await add_agent(shop.runtime, lambda: agents.Runner.run(agent, "Go", context=next(stock)))
-    await shop.host_function(shop.call_and_ask)
+    await shop.host_step(shop.call_and_ask)
     await shop.ask_and_answer()
     assert reloaded == {"seats": 5}
     assert ["context.seats is not made again" in line for line in shop.warnings] == [True]
@@ -661,12 +734,43 @@ async def test_callee_may_use_one_session_for_all_its_callers(shop):
     assert shop.warnings == []
 
 
-async def test_answer_warns_if_a_callees_memory_gets_a_tool_call_twice(shop):
-    _, run_same_agent = build("agentchat", look_up, "Done")
-    await add_agent(shop.runtime, run_same_agent)
-    await shop.host_function(shop.call_and_ask)
-    await shop.ask_and_answer()
-    assert shop.has_warned_once("some providers refuse: put that call into a step()")
+@pytest.mark.parametrize("is_reset", [False, True])
+async def test_ask_raises_after_a_callee_that_would_remember_its_tool_call_twice(shop, is_reset):
+    assistant, run = build("agentchat", look_up, "Done")
+
+    async def handle():
+        if is_reset:
+            await assistant.on_reset(CancellationToken())
+        return await run()
+
+    await add_agent(shop.runtime, handle)
+    await shop.host_step(shop.call_and_ask)
+    if is_reset:
+        assert (await shop.ask_and_answer()).text == "Yes"
+    else:
+        await shop.assert_refused("would remember its tool calls twice: put that call into a step")
+
+
+@pytest.mark.parametrize("is_attribute", [False, True])
+async def test_callees_list_of_messages_gets_no_tool_call_twice(shop, is_attribute):
+    agent, _ = build("pydantic_ai", look_up, "Done")
+    memory = []
+
+    class Worker(RoutedAgent):
+        @rpc
+        async def on_text(self, message: str, ctx: MessageContext) -> str:
+            memory.extend((await agent.run(message, message_history=memory)).new_messages())
+            return "Done"
+
+    def create():
+        worker = Worker("Remembers")
+        worker.memory = memory if is_attribute else None
+        return worker
+
+    await Worker.register(shop.runtime, "worker", create)
+    await shop.host_step(shop.call_and_ask)
+    await (shop.assert_refused if is_attribute else shop.assert_answer_stops)("remember its tool calls twice")
+    assert len(memory) == 4
 
 
 async def test_callees_own_timeout_expires_again_without_a_warning(shop):
@@ -685,7 +789,7 @@ async def test_callees_own_timeout_expires_again_without_a_warning(shop):
         return await run()
 
     await add_agent(shop.runtime, handle)
-    await shop.host_function(shop.call_and_ask)
+    await shop.host_step(shop.call_and_ask)
     await shop.ask_and_answer()
     assert (shop.payments, shop.warnings) == (1, [])
 
@@ -697,12 +801,12 @@ async def test_callee_may_pass_a_tool_arguments_that_are_not_json(shop):
 
     arguments = {"prices": {datetime.date(2026, 1, 2): 3}}
     await add_agent(shop.runtime, lambda: FunctionTool(pay, "Pays").run_json(arguments, CancellationToken()))
-    await shop.host_function(shop.call_and_ask)
+    await shop.host_step(shop.call_and_ask)
     await shop.ask_and_answer()
     assert (shop.payments, shop.warnings) == (1, [])
 
 
-async def test_callee_that_blocks_on_another_event_loop_runs_again_with_a_warning(shop):
+async def test_ask_raises_after_a_callee_that_blocks_on_another_event_loop(shop):
     run, loop = shop.paying_run(), asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever)
 
@@ -710,16 +814,14 @@ async def test_callee_that_blocks_on_another_event_loop_runs_again_with_a_warnin
         return asyncio.run_coroutine_threadsafe(run(), loop).result(20)
 
     await add_agent(shop.runtime, handle)
-    await shop.host_function(shop.call_and_ask)
+    await shop.host_step(shop.call_and_ask)
     thread.start()
     try:
-        await shop.chat.send("Go")
-        await shop.answer()
+        await shop.assert_refused()
     finally:
         loop.call_soon_threadsafe(loop.stop)
         thread.join()
         loop.close()
-    assert sum(REPEATED in line for line in shop.warnings) == 1
 
 
 async def test_replay_does_not_overwrite_a_callees_session_state_that_others_have_changed(shop):
@@ -730,11 +832,15 @@ async def test_replay_does_not_overwrite_a_callees_session_state_that_others_hav
         ctx.session.state["seats"] -= 1
         return "booked"
 
+    def handle():
+        session.state.pop("in_memory", None)  # else it would remember the call twice
+        return agent.run("Go", session=session)
+
     agent, _ = build("agent_framework", book, "Done")
     session = agent.create_session()
     session.state["seats"] = 10
-    await add_agent(shop.runtime, lambda: agent.run("Go", session=session))
-    await shop.host_function(shop.call_and_ask)
+    await add_agent(shop.runtime, handle)
+    await shop.host_step(shop.call_and_ask)
     await shop.chat.send("Go")
     session.state["seats"] = 5
     await shop.answer()
@@ -772,13 +878,14 @@ async def test_replay_restores_a_callees_new_session_and_leaves_its_shared_one(s
 
     async def handle():
         sessions["new"] = new_session()
+        sessions["shared"].state.pop("in_memory", None)  # else it would remember the call twice
         carts.update({name: session.state["cart"] for name, session in sessions.items()})
         for name in order:
             await build("agent_framework", buy, "Done")[0].run(name, session=sessions[name])
 
     sessions, carts = {"shared": new_session()}, {}
     await add_agent(shop.runtime, handle)
-    await shop.host_function(shop.call_and_ask)
+    await shop.host_step(shop.call_and_ask)
     await shop.chat.send("Go")
     carts["shared"].items.append("milk")
     await shop.answer()

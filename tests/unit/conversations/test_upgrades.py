@@ -4,6 +4,7 @@ import pytest
 
 from zmqagents.conversations.history.transcript import Transcript
 from zmqagents.conversations.replay.notes import TurnNotes
+from zmqagents.conversations.upgrades.records import with_approvals
 from zmqagents.conversations.upgrades.turn_format import TurnFormat
 
 NOTES_OF_0_3_0 = {"steps": {"pay/": 1}, "answers": {"ask 1": False}, "sent": []}
@@ -37,7 +38,7 @@ def test_steps_with_differences_of_0_13_0_are_found():
 
 def test_new_turn_states_its_format_as_0_13_0_checks_it():
     stated = {"is_legacy": False, "predates_0_9_0": False}
-    assert TurnFormat().first_note() == stated
+    assert TurnFormat().first_note().items() >= stated.items()
     assert TurnNotes().stored().items() >= {**stated, "callee_steps": "labelled"}.items()
 
 
@@ -46,3 +47,14 @@ def test_first_step_of_a_callee_shows_whether_its_paused_turn_has_recorded_it(di
     found = TurnFormat.of_notes({"is_legacy": False, "predates_0_9_0": False})
     found.meet_callee_step(("tool/", "model", digest), [["tool/", "model", "model", "noted", 0]])
     assert (found.records_callees, found.labels_callees) == (is_recorded, False)
+
+
+def test_approvals_of_a_turn_that_0_13_0_has_paused_guard_their_tools_unless_an_inner_agent_has_asked():
+    paths = {"own": "tool pay 1/ask a", "question": "tool pay 1/ask #2 b", "inner": "tool delegate 2/ask c"}
+    requests = [
+        {"id": "own", "kind": "approval", "text": "Pay?"},
+        {"id": "question", "kind": "question", "text": "Express?"},
+        {"id": "inner", "kind": "approval", "text": "", "tool": "pay"},
+    ]
+    assert with_approvals({}, requests, paths) == {"approvals": {"tool pay 1/ask a": "tool pay 1/"}}
+    assert with_approvals({"approvals": {}}, requests, paths) == {"approvals": {}}

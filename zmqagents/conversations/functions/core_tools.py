@@ -75,7 +75,9 @@ def _recorded_tool(original: Callable[..., Any]) -> Callable[..., Any]:
         if is_in_tool_step.get():
             return await call()
         given: Mapping[str, Any] = arguments[0] if arguments else options["args"]
-        return await turn.step(f"tool {self.name}", call, dump=pack, load=unpack, key=dict(given), tool_name=self.name)
+        return await turn.step(
+            f"tool {self.name}", call, dump=pack, load=unpack, key=dict(given), tool_name=self.name, declined=str
+        )
 
     return run_json
 

@@ -24,6 +24,8 @@ class FoundCall(NamedTuple):
     """Whether an earlier call had the same recipient and message."""
     has_question: bool
     """Whether one of its steps has asked. Under any other name, that step would ask again."""
+    stands_for_ended: bool
+    """Whether the earlier call had ended, or else one that this call may have replaced."""
 
 
 class NotedCalls:
@@ -55,12 +57,18 @@ class NotedCalls:
         number = self._match(call, candidates)
         if number is None:
             self._notes.callee_calls.append(call)
-            return FoundCall(
-                call, _label_of(call, len(self._notes.callee_calls) - 1), is_same=False, has_question=False
-            )
+            label = _label_of(call, len(self._notes.callee_calls) - 1)
+            has_ended = any(noted.get("has_ended") and noted["key"] == call["key"] for noted in candidates.values())
+            return FoundCall(call, label, is_same=False, has_question=False, stands_for_ended=has_ended)
         noted = unclaimed.pop(number)
         is_same = (noted["key"], noted["message"]) == (call["key"], call["message"])
-        return FoundCall(noted, _label_of(call, number), is_same, has_question=self._has_question(call, number))
+        return FoundCall(
+            noted,
+            _label_of(call, number),
+            is_same=is_same,
+            has_question=self._has_question(call, number),
+            stands_for_ended=noted.get("has_ended", False),
+        )
 
     def _match(self, call: NotedCall, candidates: dict[int, NotedCall]) -> int | None:
         for member in ("message", "first_step"):  # a message may contain an id or the time

@@ -1,8 +1,9 @@
 """Compares the application's own steps in a turn's function with those that the turn has stored.
 
 The turn that answers an ``ask`` is another job, or none, so the runtime can't do that. The rule is that of a job: the
-stored steps come before any new one, and have the same arguments. It covers the function's steps, its ``recorded``
-calls and its questions. It doesn't cover the model calls and tools of its agents, so edited instructions stop nothing.
+stored steps come before any new one, and have the same arguments. It covers the function's steps, calls and
+questions, and the arguments of a tool's steps. It doesn't cover the model calls and tools of its agents, so edited
+instructions stop nothing.
 
 A retry may ask a model again. What follows may then differ, unless a finished step has acted on the first answer.
 """
@@ -16,7 +17,7 @@ from dataclasses import dataclass, field
 from itertools import zip_longest
 from typing import Any, Literal
 
-from zmqagents.conversations.replay.notes import ORDER_S, OwnRecord, TurnNotes
+from zmqagents.conversations.replay.notes import ORDER_S, OWN_LABEL, OwnRecord, TurnNotes
 from zmqagents.conversations.replay.step_names import RIVAL_S, StepNames, UsedName
 from zmqagents.conversations.turn import digest_of
 from zmqagents.conversations.upgrades.records import own_steps_in
@@ -44,9 +45,9 @@ class Position:
 
 @dataclass(frozen=True)
 class OwnCall:
-    """A ``step`` or a ``recorded`` call of the application."""
+    """A ``step``, a call to an agent or a ``recorded`` call of the application."""
 
-    kind: Literal["step", "recorded"]
+    kind: Literal["step", "call", "recorded"]
     position: Position
     policy: StepPolicy
     digests: CallDigests
@@ -138,6 +139,17 @@ class OwnSteps:
         use.take(count)
         self._reach(use.path_of(count))
         self._set(use.path_of(count), _record_of(use, count, "question", position))
+        if not position.is_concurrent:
+            self._give_up_skipped_calls()
+
+    def _give_up_skipped_calls(self) -> None:
+        """Keep a call after a question from getting the response of one before it, which a cache has made needless."""
+        for path in self._passed.intersection(self._ahead):
+            record = self._records[path]
+            if record["kind"] == "call" and not record["is_concurrent"]:
+                self._names.use_of(record["scope"], record["name"]).take(record["count"])
+                del self._ahead[path]
+                self._notes.skip(path.__eq__)
 
     @asynccontextmanager
     async def using(self, name: str, call: OwnCall, settle: Settle) -> AsyncIterator[str]:
@@ -241,6 +253,8 @@ class OwnSteps:
             return count
         if record["state"] == "begun" and not self._notes.has_begun(path):  # it has no inner results or answers
             return count
+        if record["state"] == "begun" and call.kind == "call":  # a random key or id must not lose its callee's answer
+            return count
         if use.had_key(count, call.digests.key):
             return count
         # A record without arguments has only its key, which proves nothing if it also covers other variables.
@@ -252,6 +266,11 @@ class OwnSteps:
             f"{_label_of(record)} has other arguments than it had: read whatever can vary in a step. If its stored"
             f" result should stand, use {call.kind}.options(compare=False)"
         )
+        if call.kind == "call":
+            text = (
+                f"{_label_of(record)} has another message or key than it had: read whatever can vary in a step. If its"
+                " stored response should stand, make the call in step.options(compare=False)"
+            )
         if await self._decide(text, settle) == "keep":
             self._set(path, call.stored_in(record))
             return count
@@ -362,5 +381,7 @@ def _label_of(record: OwnRecord) -> str:
     name = record["name"].removeprefix(record["function"] or "")
     number = f" (number {record['count'] + 1})" if record["count"] else ""
     if record["kind"] == "step":
-        return f"step {name.removeprefix('step ')!r}{number}"
+        return f"step {name.rpartition(OWN_LABEL)[2].removeprefix('step ')!r}{number}"
+    if record["kind"] == "call":
+        return f"the {name}{number}"
     return f"recorded({name!r}){number}"

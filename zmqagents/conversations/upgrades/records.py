@@ -40,6 +40,27 @@ def upgraded_notes(stored: Mapping[str, Any]) -> dict[str, Any]:
     return {**unknown, **stored, "steps": steps}
 
 
+def with_approvals(
+    notes: Mapping[str, Any], requests: Iterable[Mapping[str, Any]], paths: Mapping[str, str]
+) -> Mapping[str, Any]:
+    """Return a paused turn's notes with ``approvals``, which releases up to 0.13.0 have not stored.
+
+    ``paths`` has the path of each of the ``requests`` by its id. The asker is taken to be the step around that path.
+    """
+    if "approvals" in notes:
+        return notes
+    approvals = {}
+    for request in requests:
+        path = paths.get(request["id"])
+        if path is None or request["kind"] != "approval":
+            continue
+        # An inner agent's own approval is for that agent's tool, and the tool around it must run again to tell it.
+        is_of_framework = path in notes.get("editable", ()) or (request.get("tool") and not request.get("text"))
+        if not is_of_framework:
+            approvals[path] = path[: path.rfind("/") + 1]
+    return {**notes, "approvals": approvals}
+
+
 def own_steps_in(keys: Iterable[Any], finished: Collection[str]) -> dict[str, Any]:
     """Return records for a hosted function's steps with these paths. Up to release 0.13.0, they had only keys."""
     records = {}

@@ -24,6 +24,8 @@ class TurnFormat:
     They are ``labelled`` with their call. Releases up to 0.11.0 have noted them ``unlabelled``, and 0.12.0 has left
     them ``unrecorded``. None of those says so, and it is ``unknown`` until a callee takes a step.
     """
+    predates_own_work: bool = False
+    """Whether a release up to 0.13.0 has begun the turn."""
 
     # -- what a replay asks --------------------------------------------------------------------------------------------
 
@@ -57,6 +59,14 @@ class TurnFormat:
         """Whether the name of a local callee's step says which call it belongs to."""
         return self.callee_steps == "labelled"
 
+    @property
+    def notes_own_work(self) -> bool:
+        """Whether the steps of tools and nodes, and a hosted function's calls, are steps of the turn.
+
+        That changes the paths of the questions and steps inside them.
+        """
+        return not self.predates_own_work
+
     def meet_callee_step(self, step: tuple[str, str, str], keys: Iterable[Any]) -> None:
         """Find out from a callee's first step, as its path, name and key's digest, whether the notes' keys have it."""
         if self.callee_steps == "unknown":
@@ -72,6 +82,7 @@ class TurnFormat:
             is_legacy=stored.get("is_legacy", True),
             predates_0_9_0=stored.get("predates_0_9_0", True),
             callee_steps=stored.get("callee_steps", "unknown"),
+            predates_own_work=stored.get("predates_own_work", True),
         )
 
     def stored(self) -> dict[str, Any]:
@@ -83,18 +94,29 @@ class TurnFormat:
     @classmethod
     def without_notes(cls) -> TurnFormat:
         """Return the format of a job that has stored steps, and no note."""
-        return cls(is_legacy=True)
+        return cls(is_legacy=True, predates_own_work=True)
 
     @classmethod
     def of_first_note(cls, note: Mapping[str, Any]) -> TurnFormat | None:
         """Return the format that a turn's first note states; None for any other note."""
-        return cls(note["is_legacy"], note.get("predates_0_9_0", True)) if "is_legacy" in note else None
+        if "is_legacy" not in note:
+            return None
+        return cls(
+            is_legacy=note["is_legacy"],
+            predates_0_9_0=note.get("predates_0_9_0", True),
+            predates_own_work=note.get("predates_own_work", True),
+        )
 
     def first_note(self) -> dict[str, Any]:
         """Return the members that ``of_first_note`` reads."""
-        return {"is_legacy": self.is_legacy, "predates_0_9_0": self.predates_0_9_0}
+        return {
+            "is_legacy": self.is_legacy,
+            "predates_0_9_0": self.predates_0_9_0,
+            "predates_own_work": self.predates_own_work,
+        }
 
     def include(self, job: TurnFormat) -> None:
         """Follow the rules of the turn's job too, whose earlier attempts may have run on another release."""
         self.is_legacy |= job.is_legacy
         self.predates_0_9_0 |= job.predates_0_9_0
+        self.predates_own_work |= job.predates_own_work

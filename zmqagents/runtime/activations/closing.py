@@ -39,7 +39,7 @@ class _Closing:
         call_watcher.set(self)
         await close_agent(self.key, agent)
 
-    async def __call__(self, _message: Any, recipient: AgentId, send: Send) -> Any:
+    async def __call__(self, _message: Any, recipient: AgentId, send: Send, _is_idempotent: object) -> Any:
         if str(recipient) == self.key:
             self.release()
         return await send()
