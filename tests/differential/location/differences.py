@@ -49,9 +49,7 @@ CALLERS_TURN = (
 DEFAULT_TOPIC = "In a constructor, `DefaultTopicId()` always has the source `default`."
 GIVES_UP = "A caller that gives up cancels the handler, which AutoGen lets finish."
 OWN_TOKEN = "Cancelling it cancels a handler's task only in another process, and reaches no subscriber there."
-REPLAYED = (
-    "an answer replays the model calls and tools of a local agent, but repeats those of a remote one, with a warning"
-)
+REPLAYED = "replays the model calls and tools of a local agent, but `ask` raises after a call to a remote one"
 
 DIFFERENCES = [
     Difference(
@@ -108,6 +106,5 @@ DIFFERENCES = [
         "A run with `tracing_disabled=True` also keeps the local agents that it calls from exporting spans.",
         "openai-agents.md",
     ),
-    Difference("callee's payments", (None, 1, 2), is_replayed_if_local, REPLAYED, "approvals.md"),
-    Difference("warned of a repeat", (None, False, True), is_replayed_if_local, REPLAYED, "approvals.md"),
+    Difference("ask has raised", (None, False, True), is_replayed_if_local, REPLAYED, "approvals.md"),
 ]

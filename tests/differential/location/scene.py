@@ -145,8 +145,7 @@ async def observe(scenario, placement):
         if scenario.callee == "hosted" and scenario.act == "answer":
             scene.seen["callee's history"] = await history_of(Conversation(near, "callee", "shared"))
         warnings = [line for line in log if line.name != "event-loop-blocked"]  # the watchdog's clock is real
-        others = [line for line in warnings if "an answer has repeated the call" not in line]
-        return scene.seen | {"warnings": others, "warned of a repeat": others != warnings}
+        return scene.seen | {"warnings": [line for line in warnings if line.name != "ask-refused"]}
 
 
 async def history_of(chat):
@@ -260,7 +259,11 @@ def calling_agent(scene):
         await scene.act(scene.near)
         await asyncio.sleep(1)  # so that a subscriber works while this turn runs
         if scene.scenario.act == "ask":
-            await ask("Go on?")
+            scene.seen["ask has raised"] = False
+            try:
+                await ask("Go on?")
+            except RuntimeError:
+                scene.seen["ask has raised"] = True
         return "done"
 
     return build(scene.scenario.framework, delegate, "public text")
@@ -282,8 +285,10 @@ async def hosted_tool(scene, *, is_submitted=False):
         *parts, response = [part async for part in chat.stream("Go")]
     if response.requests:
         response = await chat.send(answers={response.requests[0].id: "Yes"})
-    scene.seen["parts"] = list(map(repr, parts))
     scene.seen["response"] = response.text
+    if scene.scenario.act == "ask":  # which has taken one turn if ``ask`` has raised, and otherwise two
+        return
+    scene.seen["parts"] = list(map(repr, parts))
     scene.seen["usage"] = response.usage
     scene.seen["history"] = await history_of(chat)
 

@@ -14,7 +14,7 @@ from tests.differential.harness import warnings_logged
 from tests.differential.location.frameworks import FRAMEWORKS, build
 from tests.integration.conversations.shops import as_call, as_job
 from tests.twins.records import MemoryRecordStore, RecordData
-from zmqagents import CallTimeoutError, JobError, MessageTooLargeError, Retry, idempotent, step
+from zmqagents import CallTimeoutError, JobError, Retry, idempotent, step
 from zmqagents.conversations import Conversation, FunctionAdapter, Usage, ask, host, recorded
 
 pytestmark = pytest.mark.slow
@@ -526,7 +526,7 @@ async def test_turn_fails_instead_of_asking_if_its_callees_results_do_not_fit_in
         shop = Shop(runtime, log)
         await add_agent(runtime, build("pydantic_ai", read, "Done")[1])
         await shop.host_step(shop.call_and_ask)
-        with pytest.raises(MessageTooLargeError, match="into a step"):
+        with pytest.raises(RuntimeError, match="into a step"):
             await shop.chat.send("Go")
         assert await shop.chat.pending() == []
 
