@@ -53,7 +53,7 @@ def test_approvals_of_a_turn_that_0_13_0_has_paused_guard_their_tools_unless_an_
     paths = {"own": "tool pay 1/ask a", "question": "tool pay 1/ask #2 b", "inner": "tool delegate 2/ask c"}
     requests = [
         {"id": "own", "kind": "approval", "text": "Pay?"},
-        {"id": "question", "kind": "question", "text": "Express?"},
+        {"id": "question", "text": "Express?"},
         {"id": "inner", "kind": "approval", "text": "", "tool": "pay"},
     ]
     assert with_approvals({}, requests, paths) == {"approvals": {"tool pay 1/ask a": "tool pay 1/"}}

@@ -52,7 +52,7 @@ def with_approvals(
     approvals = {}
     for request in requests:
         path = paths.get(request["id"])
-        if path is None or request["kind"] != "approval":
+        if path is None or request.get("kind") != "approval":
             continue
         # An inner agent's own approval is for that agent's tool, and the tool around it must run again to tell it.
         is_of_framework = path in notes.get("editable", ()) or (request.get("tool") and not request.get("text"))
