@@ -58,7 +58,7 @@ class Shop:
         return await self.pay()
 
     async def confirm(self):
-        return await self.pay() if await ask("Pay?", kind="approval") else "unpaid"
+        return await self.pay() if await ask("Pay?", kind="approval", rerun_declined=True) else "unpaid"
 
     async def delegate(self):
         await self.clerk.run("pay")

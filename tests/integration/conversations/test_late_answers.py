@@ -26,7 +26,7 @@ def log(tmp_path, monkeypatch):
 def asking(approvers=None):
     async def refund(order: int) -> str:
         """Asks first."""
-        is_approved = await ask("Refund?", kind="approval", approvers=approvers)
+        is_approved = await ask("Refund?", kind="approval", approvers=approvers, rerun_declined=True)
         return await script.refund(order) if is_approved else "<denied>"
 
     return [refund]

@@ -147,7 +147,7 @@ async def test_report_of_a_long_job_waits_for_an_open_approval(agent_cluster):
 
 
 async def test_refusal_holds_when_the_limit_rises(agent_cluster):
-    names = await run_block("approvals.md", "ApprovalRequired", agent=pydantic_ai.Agent("test"), limit=-1)
+    names = await run_block("approvals.md", "amount > limit", agent=pydantic_ai.Agent("test"), limit=-1)
     runtime = await started(agent_cluster, names["agent"])
     chat = Conversation(runtime, "support", "ann")
     [request] = (await chat.send("Refund")).requests
@@ -158,7 +158,7 @@ async def test_refusal_holds_when_the_limit_rises(agent_cluster):
 
 async def test_manager_approves_a_large_amount(agent_cluster):
     agent = pydantic_ai.Agent("test")
-    await run_block("approvals.md", "ApprovalRequired", agent=agent, limit=-1)
+    agent.tool_plain(name="refund", requires_approval=True)(lambda: "Refunded.")
     names = await run_block("approvals.md", 'User("bob"', agent=agent, runtime=await started(agent_cluster))
     assert "Refunded" in (await names["submitted"].result()).text
 

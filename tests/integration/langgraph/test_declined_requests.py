@@ -1,5 +1,7 @@
 """A request is declined, but meanwhile the condition under which the code asks has changed."""
 
+from functools import partial
+
 import pytest
 from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware
@@ -130,7 +132,8 @@ def asking_agent(shop, way):
     async def refund() -> str:
         if shop.limit < 80:
             question = f"Exceed the limit of {shop.limit}?"
-            if not (interrupt(question) if way == "interrupt" else await ask(question, kind="approval")):
+            approval = partial(ask, question, kind="approval", rerun_declined=True)
+            if not (interrupt(question) if way == "interrupt" else await approval()):
                 return "declined"
         return shop.refund(80)
 

@@ -3,7 +3,7 @@
 from zmqagents.runtime.activations.catalog import Evictable
 from zmqagents.runtime.activations.interleaving import Stepwise
 from zmqagents.runtime.activations.persistence import Migrate, persistent, state_version_of
-from zmqagents.runtime.activations.placement import idempotent, idempotent_messages, placement
+from zmqagents.runtime.activations.placement import idempotent, placement
 from zmqagents.runtime.autogen_compat import argument_of, patch
 from zmqagents.runtime.calls.agent_operations import streams
 from zmqagents.runtime.calls.streaming import send_part
@@ -18,7 +18,6 @@ __all__ = [
     "argument_of",
     "concurrency",
     "idempotent",
-    "idempotent_messages",
     "interleave",
     "patch",
     "persistent",
