@@ -10,6 +10,7 @@ from tests.integration.conversations.conformance.script import Log, call, plan
 from tests.integration.conversations.shops import as_call, as_job
 from zmqagents import User, step
 from zmqagents.conversations import Conversation, FunctionAdapter, ask, host
+from zmqagents.testing import AgentCluster
 
 pytestmark = pytest.mark.integration
 
@@ -87,6 +88,15 @@ async def test_approvers_refusal_is_in_the_status_of_its_turn(there):
     [warning] = (await (await turn.job()).status()).warnings
     assert 'code after the "no" was skipped' in warning
     assert "ask(..., rerun_declined=True)" in warning
+
+
+async def test_expired_approval_ends_the_call_and_is_no_replay_warning_of_a_test():
+    desk = Desk()
+    async with AgentCluster() as cluster, cluster.runtime(state=cluster.store) as runtime:
+        chat = await hosted(runtime, shops.pydantic_ai([desk.refund]), answer_timeout_s=3_600)
+        await as_job(chat, REFUND)
+        await cluster.advance(7_200)
+        assert ("Reason: expired" in (await results_in(chat))[-1], desk.paid) == (True, [])
 
 
 @each_framework

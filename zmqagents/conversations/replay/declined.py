@@ -13,7 +13,6 @@ from typing import NamedTuple
 
 from zmqagents.conversations.replay.notes import TurnNotes
 
-LOG_NAME = "declined-call-skipped"
 _NOT_RUN = "The approval for this call was declined, so the call has not been carried out."
 _STOPPED = "An approval for this call was declined, so the call has stopped there. What it had done before stands."
 

@@ -42,7 +42,7 @@ class WarningLog:
             self._log.warning(log_name, "%s: %s. This is logged once for each handler", job.label, text)
         if is_stored:
             self._counts[agent_type] += 1
-            if self.listener is not None:
+            if self.listener is not None and kind is not WarningKind.DECLINED_CALL:
                 self.listener(f"{job.label}: {text}", site)
 
     def add_stop(self, job: DurableMessage, text: str, site: Site | None) -> None:
