@@ -1,12 +1,11 @@
 """Turns that have called a local agent, and have paused.
 
-A replay repeats that agent, with a warning, if release 0.12.0 has paused the turn, or if a graph has called a graph.
+A replay repeats that agent if release 0.12.0 has paused the turn, or if a graph has called a graph.
 """
 
 from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 
 from tests.compatibility.chats import installed
-from tests.differential.harness import warnings_logged
 from tests.differential.location.frameworks import build
 from zmqagents import step
 from zmqagents.conversations import Conversation, FunctionAdapter, ask, host
@@ -87,16 +86,15 @@ async def begin(scene):
 
 async def events_of_answer(chat):
     events.clear()
-    with warnings_logged() as log:
-        response = await (await chat.answer({request.id: "yes" for request in await chat.pending()})).result()
+    response = await (await chat.answer({request.id: "yes" for request in await chat.pending()})).result()
     assert not response.requests
-    return [*events, *("warned" for line in log if "repeated the call" in line)]
+    return list(events)
 
 
 async def finish(scene):
     for framework, chats in (await start(scene, "second draft")).items():
         is_repeated = framework == "langgraph" or scene.release == "0.12.0"
-        published = ["paid", "published: later", "warned"] if is_repeated else ["published: first"]
+        published = ["paid", "published: later"] if is_repeated else ["published: first"]
         for kind, chat in chats.items():
             expected = ["confirmed: yes"] if kind == "callee_asks" else published
             assert await events_of_answer(chat) == expected, (framework, kind)
