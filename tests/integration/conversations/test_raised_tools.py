@@ -224,8 +224,7 @@ async def test_decline_is_accepted_and_the_model_reads_of_the_earlier_attempt(ea
     desk = each_desk
     request_id = await desk.fail_under_approval()
     await desk.say(answers={request_id: {"approved": False, "reason": "Too late."}})
-    is_told = desk.framework != "agentchat"  # its tool asks by itself, and so gets only False
-    assert (desk.outcome(), f"Too late. {DECLINED_LATE}" in desk.prompt) == ((1, is_told, 1), is_told)
+    assert (desk.outcome(), f"Too late. {DECLINED_LATE}" in desk.prompt) == ((1, True, 1), True)
     assert request_id in desk.caplog.text
     assert (await desk.chat.history())[-2].decisions[request_id].reason == "Too late."
 
@@ -262,7 +261,7 @@ async def test_deadline_declines_as_a_person_does(log, caplog, framework):
         desk = Desk(runtime, log, caplog, framework, "hangs" if framework == "agentchat" else "raises")
         await desk.fail_under_approval(answer_timeout_s=DAY_S)
         await cluster.advance(DAY_S + 600)
-        assert desk.outcome() == (1, framework != "agentchat", 1)
+        assert desk.outcome() == (1, True, 1)
 
 
 async def test_tool_that_raises_after_a_question_is_kept_as_in_doubt(there):
