@@ -36,6 +36,9 @@ from zmqagents.conversations import Conversation, TextDelta, TurnResponse, Usage
 from zmqagents.conversations.messages import to_json
 from zmqagents.runtime.durable.attempt.handler import current_attempt
 
+_CLOSING_MESSAGE = re.compile(r'(\["ai", "|"\w+: )\[This turn has failed\.\]"(, \[\], ""\])?, ')
+"""The one message that a host adds to a kept turn, as the patterns' models log it."""
+
 
 @dataclass(frozen=True)
 class Say:
@@ -152,6 +155,18 @@ async def compare(pattern):
                     assert list(map(_shown, run.parts)) == list(map(_shown, unfailed.parts)), run.label
     assert not [line for line in log if line.name == "model-calls-unrecorded"], "model calls are miscounted"
     assert repeated == set(pattern.repeats), "the pattern declares calls that are never repeated"
+
+
+async def compare_failed(pattern):
+    """For a pattern whose first turn fails after a tool. An attempt's loss would repeat the failed call, so none is."""
+    expected = await run_unhosted(pattern)
+    assert ["raised" in outcome for outcome in expected.outcomes] == [True] + [False] * (len(pattern.turns) - 1)
+    async with new_cluster() as cluster:
+        runtime = await cluster.host(state=MemoryRecordStore(RecordData()), drain_timeout_s=0.1)
+        for method in ("send", "stream", "submit"):
+            run = await _run_here(runtime, pattern, method)
+            run.calls = [call._replace(input=_CLOSING_MESSAGE.sub("", call.input)) for call in run.calls]
+            assert_same(pattern, expected, run)
 
 
 def _sample_of(counts, pattern):

@@ -96,7 +96,7 @@ def summary_of(state: bytes | Mapping[str, Any]) -> tuple[str, str, int]:
         first = next(filter(None, texts), "")
         newest = msgspec.convert(turns[0], _ListedTurn) if turns else None
     except ValueError:  # the application has loaded a damaged state
-        newest = None
+        return "", "", 0
     if newest is None:
         return "", "", 0
     archived_bytes = 0 if newest.archive is None else newest.archive.size_bytes

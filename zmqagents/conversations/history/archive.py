@@ -50,7 +50,7 @@ class Extent(NamedTuple):
         """Return the name of the record with a turn that has left the state."""
         return f"{self.id}/turn/{number}"
 
-    def index(self, turn_id: str) -> str:
+    def number_by_id(self, turn_id: str) -> str:
         """Return the name of the record with such a turn's number."""
         digest = hashlib.blake2b(turn_id.encode(errors="surrogatepass"), digest_size=16).hexdigest()
         return f"{self.id}/id/{digest}"

@@ -66,7 +66,7 @@ class HistoryPages:
             return None
         if alias := re.fullmatch(f"{re.escape(extent.id)}-([0-9]{{1,15}})", turn_id):
             return int(alias[1]) if extent.start <= int(alias[1]) < extent.stop else None
-        [number] = await self.archive.read([extent.index(turn_id)])
+        [number] = await self.archive.read([extent.number_by_id(turn_id)])
         if number is None or not extent.start <= number < extent.stop:
             return None
         # If an earlier state was loaded since, another turn may have taken that number.

@@ -78,7 +78,7 @@ class Archiver:
         if extent is None or not numbers:
             return transcript
         turns = list(filter(None, await self.archive.read(map(extent.turn, numbers))))
-        indexes = [extent.index(turn["id"]) for turn in turns]
+        indexes = [extent.number_by_id(turn["id"]) for turn in turns]
         # A later turn may have the same id.
         own = [name for name, found in zip(indexes, await self.archive.read(indexes), strict=True) if found in numbers]
         self._change(dict.fromkeys([*own, *map(extent.turn, numbers), *map(extent.whole, numbers)]))

@@ -59,8 +59,9 @@ async def delete_in_pages(store: RecordStore, keys: Sequence[str]) -> None:
         await store.transact([Transaction([Write(key, None, None) for key in page])])
 
 
-async def check_archives(store: GroupCommit, heads: list[StoredRecord], now_ms: int) -> list[Write]:
+async def check_archives(store: RecordStore, heads: list[StoredRecord], now_ms: int) -> list[Write]:
     """Delete the archives that are found orphaned for the second time. Returns the writes that postpone the others."""
+    assert isinstance(store, GroupCommit)  # as every store of a runtime is
     writes = []
     for head in heads:
         finding = await _finding(store, head)
