@@ -26,7 +26,7 @@ from tests.support.clusters import within
 from zmqagents import Retry, wait_for_signal
 from zmqagents.agent_framework import RemoteAgent
 from zmqagents.conversations import Conversation, File, ToolCall, ask, host
-from zmqagents.errors import InvalidAnswerError, UnsupportedError
+from zmqagents.errors import InvalidAnswerError
 
 pytestmark = pytest.mark.integration
 
@@ -102,9 +102,6 @@ async def test_model_sees_the_reason_of_a_rejection(there, ann, probe, is_workfl
 
     await host(there, desk)
     [request] = (await within(ann.send("Refund"))).requests
-    if is_workflow:
-        with pytest.raises(UnsupportedError, match="keep"):
-            await ann.dismiss(keep=True)
     with pytest.raises(InvalidAnswerError, match="arguments"):
         await ann.send(answers={request.id: {"approved": True, "arguments": {"item": "all"}}})
 

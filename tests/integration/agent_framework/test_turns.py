@@ -80,9 +80,9 @@ async def test_session_refuses_a_run_after_changes_that_cannot_be_sent(there, he
 
 
 @pytest.mark.parametrize(("build", "conversation"), [(agent, "ann"), (workflow, "ann"), (workflow, None)])
-async def test_failed_and_cancelled_turns_leave_no_trace(there, here, build, conversation):
+async def test_failed_and_cancelled_turns_leave_no_trace_unless_kept(there, here, build, conversation):
     model, untroubled = Model("A", CALL, ConnectionError(), CALL, None, "B"), Model("A", "B")
-    await host(there, lambda: build(model, tools=[refund]), per_process=1)
+    await host(there, lambda: build(model, tools=[refund]), per_process=1, keep_failed=False)
     remote, local = RemoteAgent(here, "desk", conversation=conversation), build(untroubled)
     session, local_session = remote.create_session(), local.create_session()
     await within(remote.run("one", session=session))

@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import json
+import re
 from contextlib import suppress
 
 import pytest
@@ -113,9 +114,9 @@ SHAPES = {
 
 @pytest.mark.parametrize("shared", [True, False], ids=["object", "factory"])
 @pytest.mark.parametrize("shape", SHAPES.values(), ids=SHAPES)
-async def test_cancelled_turn_stops_and_leaves_no_trace(there, here, shape, shared):
+async def test_cancelled_turn_stops_and_leaves_no_trace_unless_kept(there, here, shape, shared):
     trap = Trap()
-    await host(there, shape(trap.step, there) if shared else lambda: shape(trap.step, there))
+    await host(there, shape(trap.step, there) if shared else lambda: shape(trap.step, there), keep_failed=False)
     ann = RemoteAgent(here, "desk")
     first = await within(ann.run(task="one"))
     before = await ann.save_state()
@@ -140,7 +141,7 @@ async def test_failed_turn_leaves_no_trace_without_a_store(cluster, build):
     assert await ask(ann, "two") == "one two"
 
 
-async def test_shutdown_frees_a_team_and_persists_nothing_of_its_turn(cluster, there, here, store):
+async def test_shutdown_frees_a_team_and_tells_it_of_the_tool_that_was_cut_off(cluster, there, here, store):
     trap = Trap()
     await host(there, team(assistant("clerk", trap.step)))
     ann = RemoteAgent(here, "desk")
@@ -149,7 +150,8 @@ async def test_shutdown_frees_a_team_and_persists_nothing_of_its_turn(cluster, t
     await within(there.close())
     await asyncio.gather(turn, return_exceptions=True)
     await host(await cluster.host(state=store), team(assistant("clerk")))
-    assert (await ask(ann, "two"), trap.waiting) == ("one two", 0)
+    assert re.fullmatch(r"one \[.*may have had its effect.*: wait\] two", await ask(ann, "two"))
+    assert not trap.waiting
 
 
 @pytest.mark.parametrize("shared", [True, False], ids=["object", "factory"])

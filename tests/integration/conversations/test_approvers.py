@@ -301,7 +301,7 @@ async def test_decision_under_which_no_tool_has_finished_can_be_reversed(here, h
     assert (await continued(chat)).text == "Declined"
 
 
-async def test_payment_is_not_repeated_after_its_job_has_expired(here, chat, clerk, caplog):
+async def test_payment_is_not_repeated_after_its_job_has_expired(here, chat, clerk):
     request_id, turn = await failed_approval(chat, clerk, retention_s=0.001)
     with pytest.raises(JobNotFoundError):
         while True:
@@ -317,7 +317,7 @@ async def test_payment_is_not_repeated_after_its_job_has_expired(here, chat, cle
         await chat.send("1", user=ANN, replaces="asking")
     assert await chat.dismiss()
     assert (len(clerk.paid), await inbox(here)) == (1, [])
-    assert "forgets the tools" in caplog.text
+    assert (await chat.history())[-1].stopped
 
 
 async def test_dismissal_after_a_payment_shows_who_has_approved_it(here, chat, clerk):
@@ -327,8 +327,8 @@ async def test_dismissal_after_a_payment_shows_who_has_approved_it(here, chat, c
     assert (answer.decisions[request_id].user, answer.stopped, await inbox(here)) == ("bob", True, [])
 
 
-async def test_dismissal_warns_of_a_payment_that_the_adapter_can_not_keep(hosted, clerk, caplog):
+async def test_dismissal_keeps_a_payment_although_the_adapter_can_not(hosted, clerk):
     chat = await hosted(clerk)
     await failed_approval(chat, clerk)
     assert await chat.dismiss()
-    assert "forgets the tools that finished during a failed answer to turn 'asking'" in caplog.text
+    assert [entry.stopped for entry in await chat.history()] == [False, False, True, True]

@@ -112,13 +112,13 @@ async def test_partial_answers_stand_and_do_not_move_the_deadline(desk):
     assert (given.decisions[first.id].user, given.decisions[second.id]) == ("bob", Decision("expired"))
 
 
-@pytest.mark.parametrize(("adapter", "flags"), [(KeepingAdapter, (True, False)), (PlainAdapter, (False, True))])
-async def test_open_question_is_dismissed_and_kept_if_the_framework_can(desk, adapter, flags):
+@pytest.mark.parametrize("adapter", [KeepingAdapter, PlainAdapter])
+async def test_open_question_is_dismissed_and_kept(desk, adapter):
     await desk.start(adapter=adapter)
     await desk.ask("1 why")
     await desk.advance(DAY_S + 600)
     given, _ = await desk.last()
-    assert (given.text, (given.stopped, given.cancelled), desk.clerk.paid) == ("1 why", flags, [])
+    assert (given.text, (given.stopped, given.cancelled), desk.clerk.paid) == ("1 why", (True, False), [])
 
 
 async def test_agent_that_asks_again_is_declined_once_per_message(desk):

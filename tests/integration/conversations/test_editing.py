@@ -159,7 +159,7 @@ async def test_queued_edit_is_checked_when_it_runs(open_chat, log, monkeypatch, 
 
 @pytest.mark.parametrize("is_followed", [False, True])
 async def test_failed_edit_drops_nothing_and_its_retry_drops_no_later_message(open_chat, log, is_followed):
-    chat = await open_chat("", "")
+    chat = await open_chat("", "", keep_failed=False)
     edit = await chat.submit("<m3 mail fail>", turn_id="m3", replaces="m1", through="m2")
     with pytest.raises(ConnectionError):
         await within(edit.result())

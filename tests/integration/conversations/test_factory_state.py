@@ -61,7 +61,7 @@ async def shop(runtime, build, **options):
 @pytest.mark.parametrize("take", [as_call, as_job])
 @pytest.mark.parametrize("build", AGENTS)
 async def test_cart_survives_failures_an_approval_and_replaces_but_their_messages_do_not(there, build, take, caplog):
-    chat = await shop(there, build)
+    chat = await shop(there, build, keep_failed=False)
     for item in ("tea", "jam"):  # before the first snapshot, and after it
         with pytest.raises(Exception, match="the model is down"):
             await within(take(chat, adding(item, fail=True)))
@@ -94,7 +94,7 @@ async def test_cart_survives_a_cancelled_turn(there, build, log):
     chat = await shop(there, build)
     turn = await chat.submit(adding("tea", hold=1))
     await eventually(lambda: "model tea 1" in log.lines())
-    await within(turn.cancel())
+    await within(turn.cancel(keep=False))
 
     assert (await within(as_job(chat, adding("jam")))).text == "Heard jam <cart tea jam>"
 
@@ -195,7 +195,7 @@ async def test_workflow_whose_executor_retains_a_failed_turn_is_replaced_with_a_
         notes, clerk = Notes("notes"), shops.agent_framework(tools)
         return framework.WorkflowBuilder(start_executor=notes).add_edge(notes, clerk).build().as_agent()
 
-    chat = await shop(there, build)
+    chat = await shop(there, build, keep_failed=False)
     with pytest.raises(Exception, match="the model is down"):
         await within(as_job(chat, adding("tea", fail=True)))
 

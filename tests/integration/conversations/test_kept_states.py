@@ -13,7 +13,7 @@ from tests.integration.conversations.real_clients import Shop
 from tests.support.clusters import eventually, within
 from tests.support.strict_provider import ANSWER, HOLD, StrictProvider
 from zmqagents.conversations import Conversation, TurnContext, TurnInput, TurnResponse, ask, host
-from zmqagents.conversations.closing import NO_RESULT
+from zmqagents.conversations.closing import NO_RESULT, STOPPED_IN_TOOL
 from zmqagents.conversations.hosting.keeper import FAILED_CLOSING
 from zmqagents.conversations.hosting.registration import source_of
 from zmqagents.conversations.replay.journal import TurnJournal
@@ -144,8 +144,8 @@ async def test_graph_has_its_results_in_the_order_of_their_calls(shop, there, is
         there, builder.add_edge(graphs.START, "reply").add_conditional_edges("reply", route).compile(), name="shop"
     )
     await stop_in_tool(shop, ["wait", "pay"])
-    assert await memory_of(shop) == ["Please.", "wait+pay", NO_RESULT, RECEIPT, CLOSING]
-    assert (await memory_of(shop))[2:] == [NO_RESULT, RECEIPT, CLOSING, "And now?", ANSWER]
+    assert await memory_of(shop) == ["Please.", "wait+pay", NO_RESULT, RECEIPT, STOPPED_IN_TOOL]
+    assert (await memory_of(shop))[2:] == [NO_RESULT, RECEIPT, STOPPED_IN_TOOL, "And now?", ANSWER]
 
 
 async def test_graph_that_adds_no_message_does_not_respond_with_the_closing(there):
@@ -203,7 +203,8 @@ async def test_model_learns_what_a_subagent_has_finished_in_a_tool_that_was_cut_
     else:
         await within((await shop.submit(["delegate"], ["pay"])).result())
         await within(shop.chat.dismiss(keep=True))
-    assert await memory_of(shop) == ["Please.", "delegate", NO_RESULT, "pay", LOST_RESULT, CLOSING]
+    closing = STOPPED_IN_TOOL if is_live else CLOSING
+    assert await memory_of(shop) == ["Please.", "delegate", NO_RESULT, "pay", LOST_RESULT, closing]
 
 
 @pytest.mark.parametrize("framework", BOTH)
@@ -217,7 +218,7 @@ async def test_subagent_in_a_tool_of_another_framework_leaves_its_log_alone(shop
 
     await host(there, agent_of(real_clients.openai_agents, shop, delegate), name="shop")
     await within(shop.stop_in_model(["delegate"], ["pay"]))
-    assert (await memory_of(shop))[-2:] == [NO_RESULT, CLOSING]
+    assert (await memory_of(shop))[-2:] == [NO_RESULT, STOPPED_IN_TOOL]
 
 
 @pytest.mark.parametrize("framework", BOTH)
@@ -251,7 +252,7 @@ async def test_result_is_kept_if_stop_meets_its_commit(shop, there, monkeypatch,
     turn = await shop.submit(["pay"])
     await within(is_stalled.wait())
     await within(turn.cancel(keep=True))
-    assert await memory_of(shop) == ["Please.", "pay", RECEIPT, CLOSING]
+    assert await memory_of(shop) == ["Please.", "pay", RECEIPT, STOPPED_IN_TOOL]
     assert RECEIPT in repr(await shop.chat.history())
 
 
@@ -293,7 +294,7 @@ async def test_middleware_has_redacted_all_that_is_kept(shop, there):
 
     await host(there, agent_of(real_clients.agent_framework, shop, middleware=[redact_input, redact_result]))
     await stop_in_tool(shop, ["report", "pay"])
-    assert await memory_of(shop) == ["Kindly.", "report+pay", NO_RESULT, "Redacted.", CLOSING]
+    assert await memory_of(shop) == ["Kindly.", "report+pay", NO_RESULT, "Redacted.", STOPPED_IN_TOOL]
 
 
 async def test_compaction_within_the_run_hides_nothing_from_later_turns(shop, there):
@@ -326,7 +327,7 @@ async def test_open_approval_leaves_the_session_and_can_be_asked_again(shop, the
     assert shop.results.count("Refund 815") == 1 + is_approved
 
 
-async def test_agent_whose_history_is_out_of_reach_cannot_keep(shop, there, caplog):
+async def test_agent_whose_history_is_out_of_reach_cannot_keep(shop):
     framework, contexts = need("agent_framework"), need("autogen_core.model_context")
 
     class Trimming(contexts.UnboundedChatCompletionContext):
@@ -346,10 +347,6 @@ async def test_agent_whose_history_is_out_of_reach_cannot_keep(shop, there, capl
         agent_of(real_clients.agent_framework, shop, context_providers=[forgetful]),
     ]
     assert [(await source_of(agent, None)).first.can_keep for agent in agents] == [False] * len(agents)
-    causes = ["Trimming.add_message", "Guarded.on_messages_stream", "RoundRobinGroupChat", '"store"', "HistoryProvider"]
-    for number, (agent, cause) in enumerate(zip(agents, causes, strict=True)):
-        await host(there, agent, name=f"agent{number}", keep_failed=True)
-        assert any(f"no effect on 'agent{number}'" in line and cause in line for line in caplog.messages)
 
 
 @pytest.mark.parametrize("framework", BOTH)

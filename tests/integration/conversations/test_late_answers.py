@@ -57,7 +57,7 @@ async def expire(runtime, turn):
 
 @pytest.mark.parametrize("approvers", [None, "managers"])
 @pytest.mark.parametrize("build", shops.FRAMEWORKS)
-async def test_late_answer_is_refused_and_a_dismissal_says_what_is_forgotten(there, build, approvers, log, caplog):
+async def test_late_answer_is_refused_and_a_dismissal_tells_the_model(there, build, approvers, log):
     chat, request = await open_request(there, build(asking(approvers)), fail=True)
     user = {"user": User("meg", ["managers"])} if approvers else {}
     await expire(there, await fail(chat, {request: True}, **user))
@@ -68,11 +68,9 @@ async def test_late_answer_is_refused_and_a_dismissal_says_what_is_forgotten(the
             await within(take(chat, answers={request: answer}, turn_id=turn_id, **user))
     with pytest.raises(ReplaceRefusedError, match="force=True"):
         await within(as_call(chat, plan("again"), replaces="hi"))
-    caplog.clear()
     assert await chat.dismiss()
 
-    assert LOST in caplog.text
-    assert (await within(as_job(chat, plan("bye")))).text == "Heard bye"
+    assert (await within(as_job(chat, plan("bye")))).text.startswith("Heard hi bye")
     assert log.lines().count("refund 7") == 1
 
 

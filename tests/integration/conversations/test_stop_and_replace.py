@@ -7,7 +7,7 @@ from autogen_core import AgentId
 
 from tests.integration.conversations.plain import KeepingAdapter, PlainAgent
 from tests.support.clusters import endpoint_of, eventually, within
-from zmqagents import BlockingClient, JobCancelledError, JobError, ReplaceRefusedError, Retry, UnsupportedError
+from zmqagents import BlockingClient, JobCancelledError, JobError, ReplaceRefusedError, Retry
 from zmqagents.conversations import InputRequest, TurnResponse, Usage, ask, host
 
 pytestmark = pytest.mark.integration
@@ -134,8 +134,9 @@ async def test_failed_turn_that_has_submitted_a_job_can_be_kept(hosted, there, c
 
 
 async def test_failed_turn_can_be_kept_and_a_finished_one_needs_no_keeping(ann):
-    failed, finished = await ann.submit("refund fail"), await ann.submit("b")
-    await finished.result()
+    finished, failed = await ann.submit("b"), await ann.submit("refund fail")
+    with pytest.raises(ConnectionError):
+        await within(failed.result())
 
     assert [await finished.cancel(keep=True), await failed.cancel(keep=True)] == [False, True]
     assert await remembered(ann) == "b, refund fail, <refund>"
@@ -176,20 +177,14 @@ async def test_turn_is_stopped_while_its_agent_has_no_host(ann, clerk, cluster, 
     assert (await within(ann.turn("m2").result())).text == "refund fail, <refund>"
 
 
-async def test_adapter_that_cannot_keep_refuses_before_anything_changes(hosted):
+async def test_adapter_that_cannot_keep_gets_a_note_with_the_next_message(hosted):
     async def respond(turn):
-        return str(await ask("May I?")) if turn.input.text == "ask" else 1 / 0
+        return str(await ask("May I?")) if turn.input.text == "ask" else turn.input.text
 
     ann = await hosted(respond)
-    turn = await failed_once(await ann.submit("fail", retry=LATER))
-    with pytest.raises(UnsupportedError, match="can't keep"):
-        await turn.cancel(keep=True)
-    assert (await turn.status()).state == "queued"
-    await turn.cancel()
-    requests = (await ann.send("ask")).requests
-    with pytest.raises(UnsupportedError, match="can't keep"):
-        await ann.dismiss(keep=True)
-    assert await ann.pending() == list(requests)
+    await ann.send("ask")
+    assert await ann.dismiss(keep=True)
+    assert (await ann.send("b")).text == "[An earlier turn has ended early. Its message was: ask]\n\nb"
 
 
 # -- replaces ----------------------------------------------------------------------------------------------------------
@@ -282,10 +277,10 @@ async def test_failed_turn_does_not_repeat_its_tools_after_another_turn(ann, cle
     await within((await ann.submit("b", **between)).result())
 
     assert await getattr(await turn.job(), action)()
-    with pytest.raises(JobError, match="finished tools would run again"):
+    with pytest.raises(JobError, match="finished tools would run again" if between else "was kept"):
         await within(turn.result())
-    assert await turn.cancel(keep=True)
-    assert await remembered(ann) == "b, refund fail, <refund>"
+    assert await turn.cancel(keep=True) == bool(between)
+    assert await remembered(ann) == ("b, refund fail, <refund>" if between else "refund fail, <refund>, b")
     assert clerk.calls == ["refund", "fail"]
 
 

@@ -127,7 +127,7 @@ async def test_task_group_does_not_wrap_the_turns_error(hosted, caplog):
     assert "clean-up" not in caplog.text
 
 
-async def test_connection_that_fails_in_the_replay_for_keeping_fails_only_that(hosted):
+async def test_connection_that_fails_in_the_replay_for_keeping_leaves_a_note(hosted):
     is_lost, entries = asyncio.Event(), []
 
     def options(turn):
@@ -137,11 +137,10 @@ async def test_connection_that_fails_in_the_replay_for_keeping_fails_only_that(h
     ann = await hosted(obey, options=options, adapter=KeepingAdapter)
     await ann.send("ask", user="u1")
     is_lost.set()
-    with pytest.raises(ConnectionError, match="has cancelled the turn"):
-        await ann.dismiss(keep=True)
-
     assert await ann.dismiss(keep=True)
-    assert entries == [("ann", "u1")] * 3
+
+    assert (await ann.pending(), (await ann.history())[-1].stopped) == ([], True)
+    assert entries == [("ann", "u1")] * 2
 
 
 @pytest.fixture(params=[*shops.FRAMEWORKS, shops.openai_agents, shops.agentchat_team, shops.workflow])

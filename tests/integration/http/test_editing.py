@@ -179,9 +179,7 @@ async def test_queued_edit_that_lacks_force_is_refused_and_can_be_sent_with_it(c
 
 
 @each_protocol
-async def test_only_use_chat_needs_force_for_a_turn_that_was_stopped_in_its_tool(
-    client, open_chat, log, edit, monkeypatch
-):
+async def test_turn_that_was_stopped_in_its_tool_needs_force(client, open_chat, log, edit, monkeypatch):
     async def mail():
         Log().add("sending")
         await asyncio.Event().wait()
@@ -191,10 +189,9 @@ async def test_only_use_chat_needs_force_for_a_turn_that_was_stopped_in_its_tool
     await eventually(lambda: "sending" in log.lines())
     await turn.cancel(keep=True)
     response = await edit(client, "<m2>", "m1")
+    assert await shown(client) == ["m1"]
     if edit is by_use_chat:
         assert refusal(response) == "needs force"
-    else:
-        assert prompted(log) == await shown(client) == ["m2"]
 
 
 @pytest.mark.slow
@@ -225,9 +222,7 @@ async def test_ag_ui_page_ends_with_the_edit(client, open_chat):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", ["plain", "expired", "waiting"])
-async def test_ag_ui_shows_a_failed_edit_with_a_finished_tool_as_it_is_kept(
-    worker, client, open_chat, log, caplog, case
-):
+async def test_ag_ui_shows_a_failed_edit_with_a_finished_tool_as_it_is_kept(worker, client, open_chat, log, case):
     chat = await open_chat("<m1>", "<m2>", "<m3 refund>" if case == "waiting" else "<m3>")
     await by_ag_ui(client, "<m4 mail fail>", "m2", through="m3")
     async with door_of("ag_ui", client) as door:
@@ -240,7 +235,6 @@ async def test_ag_ui_shows_a_failed_edit_with_a_finished_tool_as_it_is_kept(
         assert prompted(log) == messages_in(await door.page()) == await shown(client) == [*earlier, "m4", "m5"]
         ids = [message["id"] for message in door.report["messages"]]
     assert len(set(ids)) == len(ids)
-    assert ("will forget the finished tools of the failed edit" in caplog.text) == (case == "waiting")
     assert log.lines().count("did mail") == 1
 
 
@@ -342,13 +336,17 @@ async def test_dismiss_is_ignored_if_a_request_has_approvers_even_after_their_de
     assert len(await chat.pending()) == 1
 
 
-async def test_dismiss_is_ignored_if_the_adapter_cannot_keep(client, open_chat):
+async def test_dismiss_works_although_the_adapter_cannot_keep(client, open_chat):
     async def confirm(turn):
         return TurnResponse(str(await ask("Sure?", kind="approval")))
 
     chat = await open_chat("<m1>", agent=PlainAgent(confirm), adapter=PlainAdapter)
-    assert problem(await by_use_chat(client, "<m2>", "m2", is_new=True, dismiss=True)) == (409, "input-required")
-    assert len(await chat.pending()) == 1
+    earlier = await chat.pending()
+    await by_use_chat(client, "<m2>", "m2", is_new=True, dismiss=True)
+    assert ([entry.stopped for entry in await chat.history()][::2], await chat.pending() == earlier) == (
+        [True, False],
+        False,
+    )
 
 
 @pytest.mark.usefixtures("slow_model")

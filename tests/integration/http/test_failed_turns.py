@@ -62,14 +62,14 @@ async def test_retry_continues_a_failed_turn_once_without_repeating_its_tool(cli
     assert (cashier.payments, await failed_turn(client)) == (1, None)
 
 
-async def test_failed_turn_says_that_it_has_no_tools_and_that_it_cannot_be_kept(serve, worker):
+async def test_failed_turn_says_that_it_has_no_tools_and_that_it_can_be_kept(serve, worker):
     cashier = Cashier()
     await cashier.host(worker, PlainAdapter)
     client = await serve(conversations=["cashier"])
     await take(client, "m1", text="Hello")
     await fail(client, cashier, "m2", text="Hi", replaces="m1")
     failed = await failed_turn(client)
-    assert (failed["replaces"], failed["has_finished_tools"], failed["can_keep"]) == ("m1", False, False)
+    assert (failed["replaces"], failed["has_finished_tools"], failed["can_keep"]) == ("m1", False, True)
 
 
 @pytest.mark.parametrize("later", ["turn", "failed turn", "send", "keep"])

@@ -38,9 +38,8 @@ def log(tmp_path, monkeypatch):
 async def test_next_message_repeats_no_effect_and_all_agree_on_what_happened(
     worker, client, log, story, protocol, framework
 ):
-    keep_failed = True if protocol == "json" else None  # its clients can choose
     timeout_s = 0.2 if story == "expired" else None
-    await host(worker, CLERKS[framework](), name="clerk", keep_failed=keep_failed, answer_timeout_s=timeout_s)
+    await host(worker, CLERKS[framework](), name="clerk", answer_timeout_s=timeout_s)
     async with door_of(protocol, client) as door:
         await check_story(story, door, log)
         history = (await door.document())["history"]
@@ -121,13 +120,9 @@ async def test_dismissal_rolls_back_a_turn_without_a_finished_tool(worker, clien
     assert facts_in(log.lines()[-1], "call-") == ["<m2"]
 
 
-@pytest.mark.parametrize(
-    ("protocol", "keep_failed"), [("json", None), ("use_chat", False), ("ag_ui", False), ("a2a", False)]
-)
-async def test_failed_turn_is_dropped_by_the_json_routes_or_if_the_host_keeps_nothing(
-    worker, client, log, protocol, keep_failed
-):
-    await host(worker, CLERKS["pydantic_ai"](), name="clerk", keep_failed=keep_failed)
+@pytest.mark.parametrize("protocol", ["json", "use_chat", "ag_ui", "a2a"])
+async def test_failed_turn_is_dropped_if_the_host_keeps_nothing(worker, client, log, protocol):
+    await host(worker, CLERKS["pydantic_ai"](), name="clerk", keep_failed=False)
     async with door_of(protocol, client) as door:
         await door.send("<m1 mail fail>")
         await door.send("<m2>")

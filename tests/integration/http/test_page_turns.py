@@ -133,9 +133,7 @@ async def test_other_message_asks_whether_to_keep_a_failed_turn_only_if_a_tool_h
     await expect(page.get_by_text("Stopped", exact=True)).to_have_count(0)
 
 
-async def test_page_warns_of_finished_tools_without_their_events_and_offers_no_keeping_that_would_fail(
-    worker, cashier, visit
-):
+async def test_page_warns_of_finished_tools_without_their_events(worker, cashier, visit):
     await cashier.host(worker, PlainAdapter)
     page = await visit()
     await say(page, "one")
@@ -148,7 +146,7 @@ async def test_page_warns_of_finished_tools_without_their_events_and_offers_no_k
     await expect(button(page, "Start over anyway")).to_be_visible()
     await page.unroute("**/turns/*/events")
     await say(page, "two")
-    await expect(page.get_by_role("alert").get_by_role("button")).to_have_text(["Discard and send"])
+    await expect(page.get_by_role("alert").get_by_role("button")).to_have_text(["Keep and send", "Discard and send"])
     await button(page, "Discard and send").click()
     await ends_with(page, "one, two")
 
@@ -461,10 +459,8 @@ async def test_message_follows_an_approved_turn_that_has_failed_after_its_tool(w
     await expect(button(page, "Retry")).to_be_enabled()
     cashier.is_down = False
     await say(page, "thanks")
-    if not can_keep:
-        await button(page, "Discard and send").click()
-    await ends_with(page, re.compile(r"^ask pay.*, thanks$") if can_keep else "thanks")
-    await expect(page.locator(".tool.done")).to_have_count(int(can_keep))
+    await ends_with(page, re.compile(r"ask pay.*thanks$", re.DOTALL))
+    await expect(page.locator(".tool.done")).to_have_count(1)
     assert cashier.payments == 1
 
 

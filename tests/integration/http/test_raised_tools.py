@@ -67,9 +67,8 @@ def payments_in(log):
 
 
 @pytest.mark.parametrize(("story", "protocol", "framework"), list(cells()))
-async def test_model_is_told_and_pays_once(worker, client, log, caplog, *, story, protocol, framework):
-    keep_failed = True if protocol == "json" else None  # its clients can choose
-    await host(worker, CLERKS[framework](), name="clerk", keep_failed=keep_failed)
+async def test_model_is_told_and_pays_once(worker, client, log, *, story, protocol, framework):
+    await host(worker, CLERKS[framework](), name="clerk")
     async with door_of(protocol, client) as door:
         await story(door, log)
         await door.send("<m2 mail refund>")
@@ -77,13 +76,3 @@ async def test_model_is_told_and_pays_once(worker, client, log, caplog, *, story
         for seen in (await door.page(), await door.reload()):
             assert facts_in(seen, "Answer-m2") == ["<m1", "<m2", "Answer-m2"]
             assert IN_DOUBT not in seen  # that is only for the model
-    assert caplog.text.count("a tool had begun and then failed") == (story is decline)
-
-
-async def test_json_routes_roll_back_by_default_and_warn(worker, client, log, caplog):
-    await host(worker, CLERKS["pydantic_ai"](), name="clerk")
-    async with door_of("json", client) as door:
-        await message(door, log)
-        assert (await door.document())["failed_turn"]["has_finished_tools"] is False
-        await door.send("<m2 mail>")
-    assert (payments_in(log), caplog.text.count("a tool had begun and then failed")) == (2, 1)

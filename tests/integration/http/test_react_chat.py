@@ -440,22 +440,13 @@ async def test_stale_tab_replaces_nothing_and_keeps_the_text(ann):
 
 
 @version_6_in_soaks
-async def test_typing_dismisses_an_approval_or_returns_to_the_input_box(ann):
+async def test_typing_dismisses_an_approval(ann):
     tab = await ann.open("keeping")
     await tab.send("refund")
     await tab.button("Approve").wait_for()
     await tab.send("say no")
     await tab.shows("refund", "say no", "no")
     assert await tab.button("Approve").count() == 0
-
-    tab = await ann.open("plain")
-    await tab.send("refund")
-    await tab.button("Approve").wait_for()
-    await tab.send("say no")
-    await tab.shows("refund", alert="A request in this chat has to be decided first.")
-    await tab.has_draft("say no")
-    await tab.click("Approve")
-    await tab.shows("refund", "Refunded.")
 
 
 @version_6_in_soaks

@@ -42,7 +42,7 @@ from zmqagents.conversations import (
     current_turn,
     host,
 )
-from zmqagents.conversations.closing import NO_RESULT
+from zmqagents.conversations.closing import NO_RESULT, STOPPED_IN_TOOL
 from zmqagents.conversations.hosting.keeper import RAISED_CLOSING
 from zmqagents.conversations.replay.recording import LOST_RESULT
 from zmqagents.conversations.tool_errors import MASK
@@ -700,7 +700,7 @@ async def test_keep_retains_the_speaker_the_finished_tools_and_their_changes(the
     await within(chat.dismiss(keep=True) if when == "waiting" else turn.cancel(keep=True))
 
     cut_off = ["stuck", NO_RESULT] if when == "running" else []
-    closing = RAISED_CLOSING if when == "retrying" else CLOSING
+    closing = {"running": STOPPED_IN_TOOL, "waiting": CLOSING, "retrying": RAISED_CLOSING}[when]
     assert (await shop.memory_of(chat))[3:] == ["Paying", "pay", "paid 7", *cut_off, closing]
     assert (shop.paid, shop.requests[-1]["instructions"]) == ([7], "Cart(items=[7], visits=0)")
     assert (await outlines(chat))[-1] == ["Billing"]

@@ -107,7 +107,7 @@ async def test_approved_tool_finds_the_cart_whenever_the_worker_dies():
 
 
 async def test_field_is_rolled_back_with_its_turn(there):
-    ann = await host_shop(there)
+    ann = await host_shop(there, keep_failed=False)
     await ann.send("add")
     with pytest.raises(ConnectionError):
         await ann.send("add fail")

@@ -61,7 +61,7 @@ async def delete_in_pages(store: RecordStore, keys: Sequence[str]) -> None:
 
 async def check_archives(store: RecordStore, heads: list[StoredRecord], now_ms: int) -> list[Write]:
     """Delete the archives that are found orphaned for the second time. Returns the writes that postpone the others."""
-    assert isinstance(store, GroupCommit)  # as every store of a runtime is
+    assert isinstance(store, GroupCommit)  # noqa: S101 - every store of a runtime is one
     writes = []
     for head in heads:
         finding = await _finding(store, head)

@@ -124,14 +124,12 @@ async def test_conversations_have_their_own_history_across_a_restart(deployment,
     assert [(entry.role, entry.text) for entry in history[-2:]] == [("user", plan("b2")), ("assistant", "Heard b1 b2")]
 
 
-async def test_failed_turn_is_rolled_back_and_its_retry_repeats_only_the_failed_call(deployment):
+async def test_retry_of_a_failed_turn_repeats_only_the_failed_call(deployment):
     chat = deployment.chat()
     await said(chat, plan("one"))
     turn = await chat.submit(plan("two", [work("a")], fail=True), retry=Retry(attempts=1))
     with pytest.raises(Exception, match="the model is down"):
         await within(turn.result())
-    with pytest.raises(Exception, match="the model is down"):
-        await said(chat, plan("three", fail=True))
 
     deployment.log(chat).add("repaired")
     assert await turn.retry()
@@ -173,7 +171,7 @@ async def test_cancelled_turn_stops_its_tools_and_harms_no_other(deployment):
     log = deployment.log(chat)
     await eventually(lambda: {"start a", "start b"} <= set(log.lines()) and "start c" in deployment.log(other).lines())
 
-    assert await turn.cancel()
+    assert await turn.cancel(keep=False)
 
     await eventually(lambda: {"cancelled a", "cancelled b"} <= set(log.lines()))
     with pytest.raises(JobCancelledError):
@@ -192,7 +190,7 @@ async def test_mcp_server_serves_a_turn_does_not_defeat_a_cancel_and_is_closed(s
 
     turn = await chat.submit(plan("two", [stock], [work("pay", after="never")]))
     await eventually(lambda: "start pay" in stopped.log(chat).lines())
-    await turn.cancel()
+    await turn.cancel(keep=False)
     await eventually(lambda: "cancelled pay" in stopped.log(chat).lines())
 
     assert await said(chat, plan("three")) == "Heard one three"

@@ -313,7 +313,7 @@ async def test_answer_from_a_second_tab_is_harmless_if_it_agrees(page, clerk, ap
     [
         (Payer(approvers="managers"), KeepingAdapter, ["pay: output-denied", "[expired]", "Declined."]),
         (shop.respond, KeepingAdapter, []),
-        (shop.respond, PlainAdapter, ["question: The request was dismissed.", "[dismissed]"]),
+        (shop.respond, PlainAdapter, []),
     ],
 )
 async def test_resuming_fetches_an_expiry(page, clerk, respond, adapter, expected):
@@ -407,7 +407,8 @@ async def test_approval_stands_after_its_turn_has_failed_and_the_chat_goes_on(pa
     await page.send("Hello?")
     kept = ["> ask", "pay: Paid.", "[approved]", "> Hello?", "I remember ['ask']."]
     shown = [line for line in await page.reload() if line != "Well"]
-    assert (shown, payer.payments) == (kept if adapter.can_keep else ["> Hello?", "I remember None."], 1)
+    assert (shown[0], shown[2:4], payer.payments) == (kept[0], kept[2:4], 1)
+    assert shown == kept or not adapter.can_keep  # which gets a note instead
 
 
 @newest_in_ci
@@ -454,7 +455,7 @@ async def test_answer_outlasts_a_disconnect_and_resumes_on_another_server(page, 
 
 
 @pytest.mark.parametrize("adapter", [KeepingAdapter, PlainAdapter])
-async def test_stop_keeps_the_turn_if_the_framework_can(page, clerk, client, gate, adapter, caplog):
+async def test_stop_keeps_the_turn(page, clerk, client, gate, adapter, caplog):
     await clerk(shop.respond, adapter)
     await page.send("Hi")
     await page.start("sendMessage", {"text": f"wait {gate}"})
@@ -463,7 +464,7 @@ async def test_stop_keeps_the_turn_if_the_framework_can(page, clerk, client, gat
     shown = await page.finish("sendMessage")
     assert (page.error, page.messages[-1]["metadata"]["stopped"]) == (None, True)
     assert await page.call("resumeStream") == shown
-    assert await page.open("clerk") == (shown if adapter.can_keep else shown[:3])
+    assert await page.open("clerk") == shown
     assert (await page.send("Hi"))[-1] == ("Turn 3" if adapter.can_keep else "Turn 2")
     assert "ERROR" not in caplog.text
 
