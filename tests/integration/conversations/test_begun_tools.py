@@ -69,6 +69,7 @@ async def fail_as_job(chat, log, text="<m1 mail fail>", **given):
 async def close_stream(chat, log):
     async with aclosing(chat.stream("<m1 mail hold>")) as parts:
         await within(anext(part async for part in parts if isinstance(part, ToolResult)))
+        await eventually(lambda: "holding" in log.lines())
 
 
 async def leave_in_tool(chat, log):

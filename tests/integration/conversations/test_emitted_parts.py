@@ -29,10 +29,11 @@ async def unstreamed(turn):
     return [(part.source, part.data["zmqagents.message"]) for part in parts if isinstance(part, CustomEvent)]
 
 
-async def test_python_caller_gets_only_the_streamed_text(there):
+async def test_python_caller_gets_the_streamed_text_and_the_answer(there):
     await host(there, agentchat_team, name="poets")
     *parts, _ = [part async for part in Conversation(there, "poets", "ann").stream("Go")]
-    assert parts == [TextDelta(word) for colour in ("red.", "blue.") for word in ("Roses ", "are ", colour)]
+    poems = [word for colour in ("red.", "blue.") for word in ("Roses ", "are ", colour)]
+    assert parts == [TextDelta(word) for word in (*poems, "APPROVE")]
 
 
 async def test_reader_learns_of_a_restart_although_the_first_part_only_begins_a_message(there):
@@ -102,7 +103,7 @@ async def test_answer_to_a_tool_does_not_repeat_the_text_that_a_member_has_strea
     [request] = await ann.pending()
     answer = await ann.answer({request.id: "Done"})
     assert await unstreamed(answer) == [("editor", "Done")]
-    assert [part async for part in answer.parts() if isinstance(part.message, TextDelta)] == []
+    assert [part.message.text async for part in answer.parts() if isinstance(part.message, TextDelta)] == ["Done"]
 
 
 @pytest.mark.parametrize(("words", "depth"), [(1, 1), (300, 1), (1, 3)])

@@ -472,4 +472,5 @@ async def test_graph_keeps_only_a_note_of_a_turn_that_would_undo_a_later_one(ope
     await say(chat, "<m2>")
     assert await failed.cancel(keep=True)
     await say(chat, "<m3>")
-    assert last_prompt(log) == [*(text[:3] for text in earlier), "<m2", "mail (1 call)", "<m1", "<m3"]
+    assert last_prompt(log) == [*(text[:3] for text in earlier), "<m2", "<m1", "<m3"]
+    assert "These tools had finished" in log.lines()[-1]

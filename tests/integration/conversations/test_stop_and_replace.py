@@ -279,7 +279,7 @@ async def test_failed_turn_does_not_repeat_its_tools_after_another_turn(ann, cle
     assert await getattr(await turn.job(), action)()
     with pytest.raises(JobError, match="finished tools would run again" if between else "was kept"):
         await within(turn.result())
-    assert await turn.cancel(keep=True) == bool(between)
+    assert await turn.cancel(keep=True)
     assert await remembered(ann) == ("b, refund fail, <refund>" if between else "refund fail, <refund>, b")
     assert clerk.calls == ["refund", "fail"]
 

@@ -449,9 +449,8 @@ async def test_sources_are_listed_as_text_also_after_a_reload(worker, visit):
     await expect_sources(page)
 
 
-@pytest.mark.parametrize("can_keep", [True, False])
-async def test_message_follows_an_approved_turn_that_has_failed_after_its_tool(worker, cashier, visit, can_keep):
-    await cashier.host(worker, KeepingAdapter if can_keep else PlainAdapter)
+async def test_message_follows_an_approved_turn_that_has_failed_after_its_tool(worker, cashier, visit):
+    await cashier.host(worker, KeepingAdapter)
     page = await visit()
     cashier.is_down = True
     await say(page, "ask pay")
@@ -459,7 +458,7 @@ async def test_message_follows_an_approved_turn_that_has_failed_after_its_tool(w
     await expect(button(page, "Retry")).to_be_enabled()
     cashier.is_down = False
     await say(page, "thanks")
-    await ends_with(page, re.compile(r"ask pay.*thanks$", re.DOTALL))
+    await ends_with(page, re.compile(r"^ask pay.*, thanks$"))
     await expect(page.locator(".tool.done")).to_have_count(1)
     assert cashier.payments == 1
 

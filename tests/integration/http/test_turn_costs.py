@@ -134,11 +134,11 @@ def start(serve, worker, cluster, costs):
     return start_server
 
 
-async def test_turn_takes_few_requests_and_round_trips_and_a_first_one_three_more(start, costs):
+async def test_turn_takes_few_requests_and_round_trips_and_a_first_one_four_more(start, costs):
     client = await start(PlainAgent(stream_tokens), adapter=PlainAdapter)
     await client.put("/conversations/chat/other/turns/1", json={"text": "The host reads its queue"})
     await all_events(client, "/conversations/chat/other/turns/1/events")
-    for round_trips, commits in ((6, 4), (3, 3)):  # a first turn looks back, claims its row and stores it
+    for round_trips, commits in ((7, 4), (3, 3)):  # a first turn also claims its row, and reads the last job
         costs.clear()
         await take_turn(client)
 

@@ -43,7 +43,6 @@ from zmqagents.conversations import (
     host,
 )
 from zmqagents.conversations.closing import NO_RESULT, STOPPED_IN_TOOL
-from zmqagents.conversations.hosting.keeper import RAISED_CLOSING
 from zmqagents.conversations.replay.recording import LOST_RESULT
 from zmqagents.conversations.tool_errors import MASK
 from zmqagents.http import create_app, user_key
@@ -700,7 +699,7 @@ async def test_keep_retains_the_speaker_the_finished_tools_and_their_changes(the
     await within(chat.dismiss(keep=True) if when == "waiting" else turn.cancel(keep=True))
 
     cut_off = ["stuck", NO_RESULT] if when == "running" else []
-    closing = {"running": STOPPED_IN_TOOL, "waiting": CLOSING, "retrying": RAISED_CLOSING}[when]
+    closing = CLOSING if when == "waiting" else STOPPED_IN_TOOL
     assert (await shop.memory_of(chat))[3:] == ["Paying", "pay", "paid 7", *cut_off, closing]
     assert (shop.paid, shop.requests[-1]["instructions"]) == ([7], "Cart(items=[7], visits=0)")
     assert (await outlines(chat))[-1] == ["Billing"]

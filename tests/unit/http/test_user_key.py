@@ -20,14 +20,13 @@ def test_user_may_be_a_number_or_a_uuid(caplog, user):
     assert not caplog.messages
 
 
-def test_row_as_the_user_keeps_its_key_and_warns_once(caplog):
+def test_row_as_the_user_is_refused():
     class Customer:
         def __str__(self):
             return "ann"
 
-    assert {user_key(Customer(), "c") for _ in range(2)} == {user_key("ann", "c")}
-    [warning] = caplog.messages
-    assert "Customer" in warning
+    with pytest.raises(TypeError, match="Customer: pass the id"):
+        user_key(Customer(), "c")
 
 
 @pytest.mark.parametrize("user", [User("ann"), None])
