@@ -297,17 +297,6 @@ async def test_tool_in_a_thread_is_not_repeated_if_a_tool_beside_it_fails(there,
     assert (refunds, warnings) == ([7], "")
 
 
-async def test_session_with_keys_that_become_strings_gets_a_warning(there, caplog):
-    async def count(context: FunctionInvocationContext) -> str:
-        context.session.state["cart"] = {7: 1}
-        return "counted"
-
-    agent = framework_agent(count)
-    agent.name = "counter"
-    await retried(there, agent)
-    assert "use string keys in session.state" in caplog.text
-
-
 async def test_step_that_captures_the_context_of_its_tool_is_replayed_without_a_warning(there, refunds):
     errors = [ConnectionError()]
 

@@ -130,6 +130,6 @@ class HistoryPages:
         if not ids:
             return []
         latest_ids = {turn["id"] for turn in self.transcript.turns}
-        indexed = await self.archive.read(map(extent.index, ids.values()))
+        indexed = await self.archive.read(map(extent.number_by_id, ids.values()))
         pairs = zip(ids, indexed, strict=True)
         return [number for number, found in pairs if found != number or ids[number] in latest_ids]
