@@ -252,7 +252,7 @@ async def test_only_its_user_sees_a_chat_and_can_erase_but_not_import_it(open_ch
     await chat.import_messages(
         [("system", PRIVATE), ("ai", "Welcome"), "Pay", call, failure, ("ai", PRIVATE)], time=MAY
     )
-    app = create_app(here, agents=["shop"], conversations=["shop"], authenticate=bearer_is_user, allow_delete_me=True)
+    app = create_app(here, conversations=["shop"], authenticate=bearer_is_user, allow_delete_me=True)
     ann, bob = ({"authorization": f"Bearer {user}"} for user in ("ann", "bob"))
     async with httpx.AsyncClient(
         transport=httpx.ASGITransport(app), base_url="http://localhost", headers=ann
@@ -264,8 +264,7 @@ async def test_only_its_user_sees_a_chat_and_can_erase_but_not_import_it(open_ch
         assert [message["role"] for message in page.json()] == ["assistant", "user", "assistant"]
         assert PRIVATE not in page.text
         assert (await client.get(page.url, headers=bob)).json() == []
-        for name in ("ConversationImport", "ConversationExport"):
-            assert "no such message" in (await client.post(f"/agents/shop/c1/calls/{name}", json={})).text
+        assert (await client.post("/agents/shop/c1/calls/ConversationImport", json={})).status_code == 404
         assert (await client.delete("/me")).status_code == 204
         assert (await client.get("/conversations/shop")).json()["conversations"] == []
     assert await chat.export_messages() == []

@@ -59,14 +59,15 @@ async def test_refused_turn_is_reported_as_succeeded(chat, ended):
     assert {event.turn_id: event.refusal for event in ended} == {"1": GUARDRAIL, "2": None}
 
 
-async def test_shortened_turn_retains_its_refusal(cluster):
+async def test_archived_turn_retains_its_refusal(cluster):
     runtime = await cluster.host(max_message_bytes=1 << 20)
     await host(runtime, PlainAgent(respond), adapter=PlainAdapter)
     chat = Conversation(runtime, "plain", "c")
     for turn_id in "121":
         response = await chat.send("solve" * 30_000, turn_id=turn_id)
-    assert response == TurnResponse(truncated=True, refusal=GUARDRAIL)
-    assert [(entry.text, entry.refusal) for entry in (await chat.history())[:2]] == [("", None), ("", GUARDRAIL)]
+    assert response == TurnResponse(refusal=GUARDRAIL)
+    given, refused, *_ = await chat.history()
+    assert (len(given.text), given.refusal, refused.text, refused.refusal) == (150_000, None, "", GUARDRAIL)
 
 
 async def test_json_routes_have_the_member_only_for_a_refused_turn(client, chat):
