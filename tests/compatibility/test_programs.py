@@ -25,7 +25,11 @@ REMOVED = (
     r"zmqagents\.(\w+\.)?UnsupportedError( requires| takes| defaults to needs_release|\.needs_release)",
     r"zmqagents\.Stats\.(shares_with|store_exposed_to)",
     r"zmqagents\.(config\.)?RuntimeConfig( defaults to | takes |\.)strict_replay",
+    r"zmqagents\.(\w+\.)+(cancel|dismiss) defaults to keep=False",
+    r"zmqagents\.conversations\.host defaults to (keep_failed|max_history|stream)=",
+    r"zmqagents\.\w+\.\w*Adapter\.why_cannot_keep",
     # Internals that these packages have exported.
+    r"zmqagents\.conversations\.TurnContext\.tool_listeners",
     r"zmqagents\.agentchat\.(Chat|ChatControl|ChatTurn|ChatTurnAnswer|ChatTurnPart|Seat|control)\b",
     r"zmqagents\.agent_framework\.(Asked|Framework(Agent|Answer|Session|Turn|Update)|StreamedAgent)\b",
     r"zmqagents\.agent_framework\.(agent_type|as_stream)\b",

@@ -48,7 +48,7 @@ async def deny(chat, log):
 
 
 async def dismiss(chat, log):
-    await chat.dismiss()
+    await chat.dismiss(keep=False)
     assert (await chat.send("stock")).text == "stock / stock <stock>"
     assert "refund" not in logged(log, chat.id)
 

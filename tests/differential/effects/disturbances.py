@@ -66,7 +66,8 @@ class Stage:
 
             await Shop.register(runtime, "shop", lambda: Shop(agent))
         else:
-            await host(runtime, agent, name="shop", **self.sender.options, **limits)
+            keep_failed = story.run.disturbance != "overtaken"  # a kept turn can't be retried
+            await host(runtime, agent, name="shop", keep_failed=keep_failed, **self.sender.options, **limits)
         await runtime.start()
 
     async def replace_worker(self):

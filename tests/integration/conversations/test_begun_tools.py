@@ -4,12 +4,13 @@ import asyncio
 from contextlib import aclosing
 
 import pytest
+from autogen_core import AgentId, BaseAgent
 
 from tests.integration.conversations.conformance.script import Log
 from tests.integration.http import clerks
 from tests.integration.http.clerks import CLERKS, IN_DOUBT
 from tests.support.clusters import eventually, within
-from zmqagents import InvalidAnswerError, ReplaceRefusedError, step
+from zmqagents import InvalidAnswerError, JobError, ReplaceRefusedError, step
 from zmqagents.conversations import Conversation, FunctionAdapter, ToolResult, ask, current_context, host
 from zmqagents.testing import AgentCluster
 
@@ -320,3 +321,90 @@ async def test_function_reads_the_steps_of_a_failed_call_in_its_history(there, l
     chat = Conversation(there, "clerk", "ann")
     await fail_as_call(chat, log)
     assert (await stream(chat, "again")).text == "[The step mail has run.]"
+
+
+def graph_with_a_step(paid, prompts, then):
+    """Its node pays in a step if the message is "pay", and then awaits ``then()``."""
+    graphs = pytest.importorskip("langgraph.graph")
+
+    async def node(state):
+        prompts.append([message.text for message in state["messages"]])
+        if prompts[-1][-1] == "pay":
+            await step("charge", paid.append, 7)
+            await then()
+        return {"messages": [("ai", "Done.")]}
+
+    return graphs.StateGraph(graphs.MessagesState).add_node(node).add_edge(graphs.START, "node").compile()
+
+
+async def overload():
+    raise ConnectionError("overloaded")
+
+
+@pytest.mark.parametrize("fail", [fail_as_call, fail_as_job])
+async def test_finished_step_of_a_failed_node_is_kept_like_a_tool(there, log, fail):
+    prompts = []
+    await host(there, graph_with_a_step([], prompts, overload), name="clerk")
+    chat = Conversation(there, "clerk", "ann")
+    await fail(chat, log, "pay")
+    await stream(chat, "hi")
+    assert (prompts[-1][0], IN_DOUBT in prompts[-1][1]) == ("pay", True)
+
+
+async def test_repeated_send_skips_the_finished_step_of_a_node(there, log):
+    paid = []
+    await host(there, graph_with_a_step(paid, [], overload), name="clerk")
+    for _ in range(2):
+        await fail_as_call(Conversation(there, "clerk", "ann"), log, "pay", turn_id="m1")
+    assert paid == [7]
+
+
+async def test_whoever_asks_after_a_step_has_begun(there):
+    prompts = []
+    await host(there, graph_with_a_step([], prompts, lambda: ask("Ship it?")), name="clerk")
+    chat = Conversation(there, "clerk", "ann")
+    await stream(chat, "pay", turn_id="m1")
+    with pytest.raises(ReplaceRefusedError, match="force=True"):
+        await stream(chat, "hi", replaces="m1")
+    await chat.dismiss()
+    await stream(chat, "hi")
+    assert (prompts[-1][0], IN_DOUBT in prompts[-1][1]) == ("pay", True)
+
+
+@pytest.mark.parametrize("fail", [fail_as_call, fail_as_job])
+async def test_function_learns_of_its_call_in_a_failed_turn(there, log, fail):
+    class Bank(BaseAgent):
+        async def on_message_impl(self, message, ctx):
+            return "paid"
+
+    async def work(text: str) -> str:
+        if text == "pay":
+            await there.send_message("7", AgentId("bank", "default"))
+            await overload()
+        return " ".join(message.text for entry in current_context().history() for message in entry.messages)
+
+    await Bank.register(there, "bank", lambda: Bank("bank"))
+    await host(there, work, name="clerk", adapter=FunctionAdapter)
+    chat = Conversation(there, "clerk", "ann")
+    await fail(chat, log, "pay")
+    assert (await stream(chat, "hi")).text == "[The step call to bank has run.]"
+
+
+async def test_repeated_send_continues_at_the_call_that_was_cut_off(clerk, log):
+    log.add("bank hangs")
+    reader = asyncio.create_task(stream(clerk, "<m1 mail>", turn_id="m1"))
+    await eventually(lambda: "did mail" in log.lines())
+    reader.cancel()
+    await asyncio.wait([reader])
+    log.add("bank responds")
+    await stream(clerk, "<m1 mail>", turn_id="m1")
+    assert sum(line.startswith("prompt ") for line in log.lines()) == 2  # the model has asked for the call only once
+
+
+async def test_send_with_the_id_of_a_failed_job_leaves_that_to_be_retried(clerk, log):
+    await fail_as_job(clerk, log, turn_id="m1")
+    log.add("repaired")
+    with pytest.raises(JobError, match="retry it"):
+        await stream(clerk, "<m1 mail fail>", turn_id="m1")
+    assert await clerk.turn("m1").retry()
+    assert ((await within(clerk.turn("m1").result())).text, mails(log)) == ("Answer-m1", 1)

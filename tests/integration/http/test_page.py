@@ -30,7 +30,7 @@ async def test_page_serves_only_its_files_and_no_development_features():
 async def test_end_user_sees_what_a_team_streams_and_nothing_else_and_can_send_data(worker, serve):
     names = ["poets", "blurbs"]
     await host(worker, agentchat_team, name="poets")
-    await host(worker, graph_without_messages(), name="blurbs")
+    await host(worker, graph_without_messages(), name="blurbs", input_keys=["title"], output_keys=["blurb"])
     site = Mount("/", chat_page(api="/api", conversations=names))
     client = await serve(worker, conversations=names, wrap=lambda api: Starlette(routes=[Mount("/api", api), site]))
     expect.set_options(timeout=1_000 * DEADLINE_S)

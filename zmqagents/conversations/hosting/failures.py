@@ -117,6 +117,8 @@ class FailureRecorder:
         is_cancelled = isinstance(error, asyncio.CancelledError)
         if is_cancelled:  # a cancellation of the handler's task may have cut short the turn's own wait for its tasks
             await turn.token.wait_stopped()
+            if turn.has_raised_in_tool:  # no answer is to blame for that
+                turn.keep_answers()
         # A stop. Only the adapter knows the unrecorded calls, so ask it before it recovers.
         if is_cancelled and turn.identity.id == self._stopping_id and run.request.native is None:
             await self._hosting.stopped.add(run.adapter, turn, run.revision, run.journal)

@@ -30,4 +30,5 @@ keep_hashes(messages.TurnMessage, "internal", "internal", explicit=_explicit_in_
 keep_hashes(messages.TurnEnded, "requests", "refusal")
 keep_hashes(messages.ConversationTurn, "is_trusted", "is_trusted")
 keep_hashes(messages.ExtendedConversationTurn, "is_trusted", "is_trusted")
+keep_hashes(messages.ConversationDismissal, "turn_id", "turn_id")
 keep_hashes(messages.ConversationStop, "turn_id", "turn_id")
