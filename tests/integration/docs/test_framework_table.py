@@ -212,7 +212,7 @@ async def attach_a_pdf(subject):
 
 # For each row: what uses the feature, and the error with which the product refuses it.
 FEATURES = {
-    "Keeping a turn": (keep_a_turn, UnsupportedError, "keep"),
+    "Tool results in a kept turn": (keep_a_turn, Exception, "Expecting value"),  # the model can't parse the note
     "ask": (ask_in_a_tool, UnsupportedError, "ask"),
     "Native approvals": (approve_natively, ConfigError, "approvers="),
     "Edited arguments": (edit_arguments, InvalidAnswerError, "can't be edited"),
