@@ -94,6 +94,7 @@ async def test_developer_chats_approves_and_fixes_a_bug_without_leaving_the_page
 
     paused.touch()
     await developer.say("Hello")
+    await developer.button("Discard and send").click()
     await developer.reads("old:")
     project.edit("app.py", 'MODEL = "old"\nPRICES = {}', 'MODEL = "new"\nPRICES = {17: 12}')
     await developer.reads("new:")

@@ -50,7 +50,7 @@ function keepOrDiscard(chat) {
   const choose = keep => event => submit(chat, event.target.form, { keep });
   const { can_keep: canKeep } = chat.failed;
   return html`<div class="request" role="alert">
-    <p>Tools have finished in the failed turn. ${canKeep
+    <p>Tools have run in the failed turn. ${canKeep
       ? "Keep it, and the agent remembers them. Discard it, and the agent may run them again."
       : "Unless you retry it, this agent forgets them, and may run them again."}</p>
     <div class="row">
