@@ -86,7 +86,7 @@ function failureView(chat, { replaces, transcript, has_finished_tools: hasTools 
   const summary = "The turn has failed.";
   const detail = transcript.error ? html`<small>${sentence(transcript.error.detail)}</small>` : null;
   const hint = hasTools
-    ? "Tools have finished in this turn. A retry doesn't repeat them."
+    ? "Tools have run in this turn. A retry repeats none that has finished."
     : replaces && "Nothing is replaced yet. A new message continues the conversation as it was.";
   return html`
     ${steps?.failure(summary) ?? html`<div class="failure"><b>${summary}</b>${detail}</div>`}

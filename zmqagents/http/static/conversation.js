@@ -135,7 +135,7 @@ export class Conversation {
     return Object.keys(answers).every(id => this.requests.some(asked => asked.id === id && !asked.approvers));
   }
 
-  /** Whether the user's answers have had an effect in the failed turn, so that the host would refuse others. */
+  /** Whether the user's answers may have had an effect in the failed turn, so that the page asks for no others. */
   get isAnswerBinding() {
     return this.requests.length > 0 && this.isRetriable && this.failed.has_finished_tools;
   }
