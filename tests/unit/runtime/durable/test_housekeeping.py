@@ -93,7 +93,7 @@ async def test_work_of_one_name_runs_one_at_a_time(housekeeper):
 def test_each_queue_is_purged_by_the_chore_that_does_so_in_the_previous_release():
     by_sweep = {queue.name for queue in purged_queues(by_sweep=True)}
     assert by_sweep == {"finished", "dead", "owned", "notices", "positions"}
-    assert {queue.name for queue in purged_queues(by_sweep=False)} == {"receipts", "announced", "decided"}
+    assert {queue.name for queue in purged_queues(by_sweep=False)} == {"receipts", "announced", "decided", "archives"}
 
 
 async def test_record_is_rewritten_only_when_it_changes_or_its_period_ends(data):
