@@ -49,7 +49,7 @@ CALLERS_TURN = (
 DEFAULT_TOPIC = "In a constructor, `DefaultTopicId()` always has the source `default`."
 GIVES_UP = "A caller that gives up cancels the handler, which AutoGen lets finish."
 OWN_TOKEN = "Cancelling it cancels a handler's task only in another process, and reaches no subscriber there."
-REPLAYED = "replays the model calls and tools of a local agent, but `ask` raises after a call to a remote one"
+REPLAYED = "replays the model calls and tools of a local agent, but `ask` raises after a call to any other"
 
 DIFFERENCES = [
     Difference(
