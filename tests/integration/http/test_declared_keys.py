@@ -10,13 +10,13 @@ from langchain_core.messages import AIMessage
 from langgraph.graph import START, MessagesState, StateGraph
 from typing_extensions import TypedDict
 
-from tests.integration.conversations.plain import PlainAdapter, PlainAgent
+from tests.integration.http import test_client_input
 from tests.integration.http.a2a_clients import connect, message
 from tests.integration.http.ai_sdk_clients import chat_request
 from tests.integration.http.servers import all_events, take_turn
 from tests.integration.langgraph.graphs import Model, chain
 from zmqagents import ConfigError
-from zmqagents.conversations import Conversation, TurnResponse, host
+from zmqagents.conversations import Conversation, TurnResponse
 from zmqagents.conversations.hosting.base import Hosting
 from zmqagents.conversations.messages import DIALOGUE_VARIABLE
 from zmqagents.http import create_app, user_key
@@ -52,20 +52,7 @@ def respond(state):
     return {**VALUES, "messages": [("ai", "Hello")]}
 
 
-@pytest.fixture
-async def worker(cluster, store):
-    runtime = await cluster.host(state=store)
-    await host(runtime, PlainAgent(None, "private"), adapter=PlainAdapter)  # which `serve` waits for
-    return runtime
-
-
-@pytest.fixture
-def served(worker, serve):
-    async def served(agent, **options):
-        await host(worker, agent, name="support", **options)
-        return await serve(worker)
-
-    return served
+served, worker = test_client_input.served, test_client_input.worker  # fixtures
 
 
 async def output_of(client, turn="m1", **body):

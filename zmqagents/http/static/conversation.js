@@ -262,7 +262,8 @@ export class Conversation {
   }
 
   async #submit(body) {
-    // The server checks only finished tools, and only in the replaced turns, not in a failed attempt to replace them.
+    // The server checks only the replaced turns, not a failed attempt to replace them. A host of the previous release
+    // also ignores a tool that was cut off.
     const hasTools = this.failed?.has_finished_tools;
     if (body.replaces && !body.force && (hasTools || this.#turnsFrom(body.replaces).some(hasCutOffTool))) {
       this.refused = body;
