@@ -23,7 +23,7 @@ _FILES = {
     **{file.name: file for file in _STATIC.iterdir() if file.is_file()},
     "markdown-it.js": _STATIC / "vendor" / "markdown-it.esm.min.mjs",
     "lit-html.js": _DASHBOARD / "vendor" / "lit-html.js",
-    **{name: _DASHBOARD / name for name in ("format.js", "tree.js", "tree.css")},
+    **{name: _DASHBOARD / name for name in ("clicks.js", "format.js", "tree.js", "tree.css")},
 }
 _MEDIA_TYPES = {".html": "text/html", ".js": "text/javascript", ".mjs": "text/javascript", ".css": "text/css"}
 _HEADERS = {

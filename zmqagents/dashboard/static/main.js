@@ -1,6 +1,7 @@
 // Reads the stream of samples of the cluster, and draws the page after each.
 
 import { render } from "./vendor/lit-html.js";
+import "./clicks.js";
 import { Cluster } from "./model.js";
 import { Page } from "./page.js";
 

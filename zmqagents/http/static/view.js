@@ -1,5 +1,6 @@
 // Rendering. Every text passes through lit-html's bindings, so none is ever parsed as HTML.
 
+import "./clicks.js";
 import { html, render } from "./lit-html.js";
 
 const FOLLOW_PX = 60; // a reader who is further from the end has scrolled up on purpose
