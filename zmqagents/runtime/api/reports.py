@@ -1,6 +1,7 @@
 """The documents that describe an inspected agent, job or store."""
 
 from zmqagents.runtime.inspection.reports import (
+    Disclosure,
     HandlerReport,
     Inspection,
     InspectRequest,
@@ -16,6 +17,7 @@ from zmqagents.runtime.inspection.reports import (
 )
 
 __all__ = [
+    "Disclosure",
     "HandlerReport",
     "InspectRequest",
     "Inspection",

@@ -160,12 +160,14 @@ def request_summary_of(request: OpenRequest) -> RequestSummary:
         text=request.content.text,
         tool=request.content.tool,
         arguments=request.content.arguments,
+        has_explicit_arguments=request.has_explicit_arguments,
         approvers=guard.group,
         agent=guard.agent,
         job=approval.job.job_id if approval.job is not None and approval.kind == "signal" else None,
         user=None if guard.requester is None else guard.requester.id,
         created=iso_time(approval.created_ms),
         note=None if request.content.used_decision is None else described(request.content.used_decision),
+        decided=None if approval.verdict is None else iso_time(approval.verdict.decided_ms),
     )
 
 
