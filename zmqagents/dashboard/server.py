@@ -32,10 +32,10 @@ from zmqagents._secrets import redacted
 from zmqagents._text import MAX_TEXT_CHARS, printable
 from zmqagents.admin.inspection import ClusterInspector
 from zmqagents.admin.raw import DEFAULT
-from zmqagents.dashboard.actions import Action, RedoAction, StoreActions
+from zmqagents.dashboard.actions import Action, PreviewRequest, StoreActions
 from zmqagents.dashboard.feed import SampleFeed
 from zmqagents.errors import ConfigError, StoreError, ZmqAgentsError
-from zmqagents.runtime.api.reports import Inspection, ListRequest, RequestSummary
+from zmqagents.runtime.api.reports import Disclosure, Inspection, ListRequest, RequestSummary
 
 if TYPE_CHECKING:
     from starlette.requests import Request
@@ -55,7 +55,7 @@ _HEADERS = [
     (b"x-content-type-options", b"nosniff"),
     (b"cache-control", b"no-store"),
 ]
-_decode_action: Callable[[bytearray], Action] = msgspec.json.Decoder(Action).decode
+_decode_action: Callable[[bytearray], Action | PreviewRequest] = msgspec.json.Decoder(Action | PreviewRequest).decode
 
 
 class _Guard:
@@ -137,7 +137,8 @@ class Dashboard:
         token: What every request must carry.
         log: Gets a line for each action.
         show_payloads: Whether viewers see states, messages and results.
-        allow_actions: Whether viewers may resume, retry, cancel, signal and answer. They then see what requests ask.
+        allow_actions: Whether viewers may resume, retry, cancel, signal and answer. They then see the text and the
+            explicit arguments of the requests that have approvers.
     """
 
     def __init__(
@@ -152,10 +153,13 @@ class Dashboard:
         allow_actions: bool = False,
     ) -> None:
         mimetypes.add_type("text/javascript", ".js")  # the Windows registry may say text/plain, which browsers refuse
+        self._runtime = runtime
         self.inspector = ClusterInspector(runtime, open_store, payload_chars=MAX_PAYLOAD_CHARS if show_payloads else 0)
         self._feed = SampleFeed(runtime, runtime.config.cluster, allows_actions=allow_actions)
-        self._actions = StoreActions(open_store, log)
-        self._shows_requests = show_payloads or allow_actions
+        self._actions = StoreActions(open_store, self._is_hosted, log)
+        self._disclosure: Disclosure = "approvals" if allow_actions else "none"
+        if show_payloads:
+            self._disclosure = "all"
         self.app = Starlette(
             routes=[
                 Route("/", self._page),
@@ -173,6 +177,9 @@ class Dashboard:
     async def close(self) -> None:
         """End the viewers' streams, for which a server would wait when it stops."""
         await self._feed.close()
+
+    def _is_hosted(self, agent_type: str) -> bool:
+        return any(agent_type in peer.agent_types for peer in self._runtime.peers())
 
     async def _page(self, _request: Request) -> Response:
         return Response((STATIC / "index.html").read_bytes(), media_type="text/html")
@@ -192,7 +199,7 @@ class Dashboard:
             )
         view = await self.inspector.view(name, job)
         if view.stored is not None:
-            self._prepare(view.stored.requests)
+            view.stored.requests = [*map(self._displayed, view.stored.requests)]
         return _json(view)
 
     async def _list(self, request: Request) -> Response:
@@ -215,32 +222,29 @@ class Dashboard:
         except (StoreError, ConfigError) as error:
             return PlainTextResponse(redacted(f"The store can't be read: {error}\n"), 503)
         if found.listing is not None:
-            self._prepare(found.listing.requests)
+            found.listing.requests = [*map(self._displayed, found.listing.requests)]
         return _json(found)
 
-    def _prepare(self, requests: list[RequestSummary]) -> None:
-        """Hide what the requests ask, or else turn their arguments into text, since browsers round large integers."""
-        for request in requests:
-            if not self._shows_requests:
-                request.text = ""
-                request.arguments = request.note = None
-                continue
-            request.text = printable(request.text, lines=True)  # a change of direction could disguise an amount
-            if request.arguments is not None:
-                request.arguments = printable(json.dumps(request.arguments, indent=2, ensure_ascii=False), lines=True)
+    def _displayed(self, request: RequestSummary) -> RequestSummary:
+        """Return what viewers may see of a request, with its arguments as text, since browsers round large integers."""
+        shown = request.disclosed(self._disclosure)
+        shown.text = printable(shown.text, lines=True)  # a change of direction could disguise an amount
+        if shown.arguments is not None:
+            shown.arguments = printable(json.dumps(shown.arguments, indent=2, ensure_ascii=False), lines=True)
+        return shown
 
     async def _act(self, request: Request) -> Response:
         body = bytearray()
         async for chunk in request.stream():
             body += chunk
             if len(body) > MAX_ACTION_BYTES:
-                return PlainTextResponse(f"the action is over the limit of {MAX_ACTION_BYTES:,} bytes\n", 413)
+                return PlainTextResponse(f"the input is too long: an action can have {MAX_ACTION_BYTES >> 20} MiB", 413)
         try:
             action = _decode_action(body)
         except (msgspec.DecodeError, ValueError, RecursionError) as error:
             return PlainTextResponse(f"invalid action: {error}\n", 400)
         try:
-            if isinstance(action, RedoAction) and action.is_preview:
+            if isinstance(action, PreviewRequest):
                 return _json(await self._actions.preview(action))
             return PlainTextResponse(
                 await self._actions.perform(action, request.client.host if request.client else "-")

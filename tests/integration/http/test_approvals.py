@@ -165,7 +165,7 @@ async def test_operator_lists_and_answers_and_the_timeline_names_the_approver(cl
     assert (await all_events(client, JOB + "/events"))[-1].data["response"] is True
     turn_id = (await client.get("/conversations/support/c")).json()["history"][-1]["turn_id"]
     for agent, job_id in ((shop, "j"), (f"support/{user_key('ann', 'c')}", turn_id)):
-        assert "decided by olga" in await run("jobs", "show", agent, job_id)
+        assert "approved by olga" in await run("jobs", "show", agent, job_id)
 
 
 async def test_a2a_task_completes_once_an_approver_has_decided(client):

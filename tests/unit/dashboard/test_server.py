@@ -69,7 +69,7 @@ async def listed(client, subject, **more):
 async def cancellation(client):
     found = await listed(client, "runs")
     [run] = found["listing"]["messages"]
-    target = {name: run[name] for name in ("agent", "id", "submitted")}
+    target = {"agent": run["agent"], "id": run["id"], "shown": {name: run[name] for name in ("submitted", "changed")}}
     return {"action": "change", "change": "cancel", "store": found["store"], **target}
 
 
@@ -105,7 +105,8 @@ async def test_only_the_page_itself_can_act_and_that_is_logged(connect, job, log
 
 async def test_action_spares_a_namesake_of_the_job_that_was_shown(connect, job):
     async with connect(allow_actions=True) as client:
-        action = await cancellation(client) | {"submitted": "2020-01-01T00:00:00.000+00:00", "store": "redis://db"}
+        action = await cancellation(client) | {"store": "redis://db"}
+        action["shown"]["submitted"] = "2020-01-01T00:00:00.000+00:00"
         response = await client.post("actions", json=action, headers=OWN)
         assert "not the one that the page has shown; the workers use redis://db" in response.text
         assert (await listed(client, "runs", state="waiting"))["listing"]["count"] == 1
@@ -115,8 +116,8 @@ async def test_invalid_input_is_a_client_error(connect, job):
     async with connect(allow_actions=True) as client:
         for query in ({"subject": "all"}, {"limit": "0"}, {"after": "["}, {"after": '["due", "", "", 0, "\\ud800"]'}):
             assert (await client.get("list", params={"token": "secret", "subject": "runs"} | query)).status_code == 400
-        answer = {"action": "answer", "store": "", "agent": "actor/1", "id": "1", "user": "bob", "value": "yes"}
-        assert "must be JSON" in (await client.post("actions", json=answer, headers=OWN)).text
+        answer = {"action": "answer", "store": "", "agent": "actor/1", "id": "1", "shown": {}, "user": "bob"}
+        assert "must be JSON" in (await client.post("actions", json=answer | {"value": "yes"}, headers=OWN)).text
         assert (await client.post("actions", content="{", headers=OWN)).status_code == 400
         assert (await client.post("actions", content=" " * (2 << 20), headers=OWN)).status_code == 413
 
@@ -127,14 +128,15 @@ async def test_requests_are_read_through_a_host_and_hidden_like_payloads(connect
         [request] = (await listed(client, "approvals"))["listing"]["requests"]
         view = await client.get("inspect", params={"token": "secret", "agent": "actor/1"})
     assert request["approvers"] == "managers"
-    assert ("9,000" in str(request)) == ("9,000" in view.text) == bool(options)
+    assert ("9,000" in str(request)) == ("9,000" in view.text) == ("show_payloads" in options)
 
 
 async def test_decision_applies_only_to_the_difference_that_was_shown(connect, host):
     status = await (job := await stopped_order(host)).status()
     async with connect(allow_actions=True) as client:
-        action = await cancellation(client) | {"change": "resume", "changed": "keep", "difference": status.difference}
-        for other, refusal in [({"difference": "step 'x'"}, "another difference"), ({"change": "cancel"}, "resumed")]:
+        action = await cancellation(client) | {"change": "resume", "changed": "keep"}
+        earlier = {"shown": action["shown"] | {"changed": action["shown"]["submitted"]}}
+        for other, refusal in [(earlier, "has changed since"), ({"change": "cancel"}, "resumed")]:
             assert refusal in (await client.post("actions", json=action | other, headers=OWN)).text
         assert await job.status() == status
         assert "keeping its stored results" in (await client.post("actions", json=action, headers=OWN)).text

@@ -1,7 +1,9 @@
 // Buttons that change the store. Each opens a dialog, which names its target and holds still while the lists refresh.
 
-import { html, render } from "./vendor/lit-html.js";
+import { html } from "./vendor/lit-html.js";
+import { ActionDialog } from "./dialog.js";
 import { count, isTurn } from "./format.js";
+import { problem } from "./widgets.js";
 
 const CHANGES = {
   resume: { title: "Resume", states: ["failed"], text: "Runs the failed step again. Finished steps, signals and waits stay." },
@@ -21,10 +23,38 @@ const field = (label, control) => html`<label>${label} ${control}</label>`;
 const textField = (label, name, value, isRequired) => field(label, html`<input name=${name} value=${value} ?required=${isRequired} autocomplete="off" spellcheck="false">`);
 const jsonField = (label) => field(label, html`<textarea name="value" rows="3" required spellcheck="false" placeholder='true, "text" or {"key": 1}'></textarea>`);
 const randomId = () => crypto.getRandomValues(new BigUint64Array(1))[0].toString(16);
+// The name of a store or a file keeps its case.
+const sentence = (text) => `${text.trimEnd().replace(/^[a-z](?=[a-z]* )/, (letter) => letter.toUpperCase()).replace(/\.$/, "")}.`;
+const nameOf = ({ agent, id }) => html`<p><code>${agent} ${id}</code></p>`;
+// The server refuses an action on another version than the one that was shown; see shown.py.
+const targetOf = ({ agent, id, submitted, changed }, store) => ({ store, agent, id, shown: { submitted, changed } });
+
+function riskFields(risks, verb) {
+  if (!risks.length) return "";
+  return html`${risks.map((risk) => html`<p class="warning">${sentence(risk)}</p>`)}
+    <label class="check"><input type="checkbox" name="force" required> ${verb} it all the same</label>`;
+}
+
+function retryFields({ repeats, risks }, job) {
+  if (risks.length || !repeats.count) return riskFields(risks, "Retry");
+  const others = repeats.count - repeats.names.length;
+  const names = `${repeats.names.join(", ")}${others ? ` and ${count(others)} more` : ""}`;
+  return html`<p class="warning">This repeats what has finished: ${names}.${job.state === "failed" ? " Resume continues without that." : ""}</p>`;
+}
+
+function redoFields({ repeats, risks }) {
+  const others = repeats.count - repeats.names.length;
+  return html`<p>The job keeps its earlier steps and waits, and repeats:</p>
+    <ul class="repeats">${repeats.names.map((name) => html`<li>${name}</li>`)}${others ? html`<li>${count(others)} more</li>` : ""}</ul>
+    <p>It loses the signals that no earlier wait has received. Its idempotency keys stay the same, but its calls to agents are made anew.</p>
+    ${riskFields(risks, "Redo")}`;
+}
 
 export function requestText(request) {
   if (!request.text && !request.tool && request.arguments === null) return html`<span class="calm">No details, or hidden without <code>--show-payloads</code>.</span>`;
+  const isHidden = request.kind === "signal" && request.arguments === null && !request.has_explicit_arguments;
   return html`${request.text ? html`<p class="asked">${request.text}</p>` : ""}${request.tool ? html`<p><code>${request.tool}</code></p>` : ""}
+    ${isHidden ? html`<p class="calm">The job's message is hidden without <code>--show-payloads</code>.</p>` : ""}
     ${request.arguments === null ? "" : html`<pre>${request.arguments}</pre>`}${request.note ? html`<p class="warm">${request.note}</p>` : ""}`;
 }
 
@@ -69,106 +99,84 @@ export class Actions {
       ${request.kind === "approval" ? "" : button("Answer", null)}`;
   }
 
-  change(change, { agent, id, kind, submitted }, store) {
-    const { title } = CHANGES[change];
+  change(change, message, store) {
+    const { kind } = message;
     const text = change === "cancel" && kind === "reminder" ? CANCEL_REMINDER : CHANGES[change].text;
     const children = change === "cancel" && kind === "job" ? html`<label class="check"><input type="checkbox" name="children"> Also the jobs that it has submitted</label>` : "";
-    const repeats = change === "retry" && kind === "job" ? this.repeats(agent, id) : "";
-    this.ask(`${title} ${kind}`, html`<p><code>${agent} ${id}</code></p><p>${text}</p>${repeats}${children}`, (form) => (
-      { action: "change", change, store, agent, id, kind, submitted, children: form.has("children"), force: form.has("force") }
-    ));
+    const target = targetOf(message, store);
+    this.ask({
+      title: `${CHANGES[change].title} ${kind}`,
+      fields: html`${nameOf(message)}<p>${text}</p>${children}`,
+      preview: change === "retry" && kind === "job" ? { target, fieldsOf: (found) => retryFields(found, message) } : null,
+      actionOf: (form) => ({ action: "change", ...target, change, kind, children: form.has("children"), force: form.has("force") }),
+    });
   }
 
-  decide(changed, { agent, id, submitted, difference }, store) {
+  decide(changed, job, store) {
     const { title, text } = DECISIONS[changed];
-    const fields = html`<p><code>${agent} ${id}</code></p><p class="warning">${difference}</p><p>${text}</p>
+    const fields = html`${nameOf(job)}<p class="warning">${job.difference}</p><p>${text}</p>
       <p>This covers every difference in the job's next replay, including any after this one.</p>`;
-    this.ask(title, fields, () => ({ action: "change", change: "resume", store, agent, id, submitted, changed, difference }));
+    this.ask({ title, fields, actionOf: () => ({ action: "change", ...targetOf(job, store), change: "resume", changed }) });
   }
 
-  // What a retry would run again. A list doesn't know that, so the element is filled once the job is read.
-  repeats(agent, id) {
-    const element = Object.assign(document.createElement("p"), { className: "warning", textContent: "Looking for finished steps that would run again…" });
-    this.page.server.get(`inspect?${new URLSearchParams({ agent, job: id })}`).then((response) => response.json()).then(({ job }) => {
-      if (job.retry_risk) {
-        element.textContent = `${job.retry_risk[0].toUpperCase()}${job.retry_risk.slice(1)}.`;
-        const label = Object.assign(document.createElement("label"), { className: "check" });
-        render(html`<input type="checkbox" name="force" required> Retry it all the same`, label);
-        return element.after(label);
-      }
-      if (!job.retry_repeats) return element.remove();
-      const { names, count: total } = job.retry_repeats;
-      const others = total > names.length ? ` and ${count(total - names.length)} more` : "";
-      element.textContent = `This repeats what has finished: ${names.join(", ")}${others}.${job.state === "failed" ? " Resume continues without that." : ""}`;
-    }).catch(() => (element.textContent = "The job can't be read, so it is unknown which finished steps would run again."));
-    return element;
+  redo(job, step, store) {
+    const target = { ...targetOf(job, store), step };
+    this.ask({
+      title: "Redo job",
+      fields: nameOf(job),
+      preview: { target, fieldsOf: redoFields },
+      actionOf: (form) => ({ action: "redo", ...target, force: form.has("force") }),
+    });
   }
 
-  // The dialog opens only once the server has said what would run again.
-  async redo({ agent, id, submitted }, step, store) {
-    const action = { action: "redo", store, agent, id, submitted, step };
-    const { ok, text } = await this.send({ ...action, is_preview: true });
-    if (!ok) return this.notify(text);
-    const { repeats, risks } = JSON.parse(text);
-    const others = repeats.count - repeats.names.length;
-    const fields = html`<p><code>${agent} ${id}</code></p><p>The job keeps its earlier steps and waits, and repeats:</p>
-      <ul class="repeats">${repeats.names.map((name) => html`<li>${name}</li>`)}${others ? html`<li>${count(others)} more</li>` : ""}</ul>
-      <p>It loses the signals that no earlier wait has received. Its idempotency keys stay the same, but its calls to agents are made anew.</p>
-      ${risks.map((risk) => html`<p class="warning">${risk[0].toUpperCase()}${risk.slice(1)}.</p>`)}
-      ${risks.length ? html`<label class="check"><input type="checkbox" name="force" required> Redo it all the same</label>` : ""}`;
-    this.ask("Redo job", fields, (form) => ({ ...action, force: form.has("force") }));
-  }
-
-  signal({ agent, id, submitted, awaited_signals: awaited }, store) {
+  signal(job, store) {
     const signalId = randomId(); // sending again after a lost response is harmless
-    const fields = html`<p><code>${agent} ${id}</code></p>${textField("Name", "name", awaited?.[0] ?? "", true)}
+    const fields = html`${nameOf(job)}${textField("Name", "name", job.awaited_signals?.[0] ?? "", true)}
       ${jsonField("Value, as JSON")}${textField("Message class, if the job expects one", "type", "", false)}`;
-    this.ask("Send signal", fields, (form) => (
-      { action: "signal", store, agent, id, submitted, signal_id: signalId, name: form.get("name"), value: form.get("value"), message_type: form.get("type").trim() }
-    ));
+    const actionOf = (form) => (
+      { action: "signal", ...targetOf(job, store), signal_id: signalId, name: form.get("name"), value: form.get("value"), message_type: form.get("type").trim() }
+    );
+    this.ask({ title: "Send signal", fields, actionOf });
   }
 
   // Opens the dialog for a request. `decision` is true, false, or null for an answer that the operator types.
   answer(title, decision, request, store) {
+    const { agent, id, decided } = request;
     const takesReason = decision === false && request.kind === "approval";
-    const fields = html`<p><code>${request.agent}</code>${request.user ? `, for ${request.user}` : ""}</p>${requestText(request)}
+    const fields = html`<p><code>${agent}</code>${request.user ? `, for ${request.user}` : ""}</p>${requestText(request)}
       ${decision === null ? jsonField("Answer, as JSON") : ""}${takesReason ? textField("Reason", "reason", "", false) : ""}
       ${textField(`Your name, as a member of ${request.approvers}`, "user", this.approver, true)}`;
-    this.ask(`${title} request`, fields, (form) => {
+    const actionOf = (form) => {
       this.approver = form.get("user").trim();
       const reason = form.get("reason")?.trim();
       const value = form.get("value") ?? JSON.stringify(reason ? { approved: false, reason } : decision);
-      return { action: "answer", store, agent: request.agent, id: request.id, user: this.approver, value };
-    });
-  }
-
-  ask(title, fields, actionOf) {
-    const dialog = document.body.appendChild(document.createElement("dialog"));
-    dialog.ariaLabel = title;
-    dialog.addEventListener("close", () => dialog.remove());
-    const submit = async (event) => {
-      event.preventDefault();
-      const action = actionOf(new FormData(event.target));
-      draw("", true);
-      const { ok, text } = await this.send(action);
-      this.page.refresh();
-      if (!ok && dialog.open) return draw(text, false);
-      dialog.close();
-      this.notify(ok ? `${text[0].toUpperCase()}${text.slice(1)}. Workers pick it up within seconds.` : text);
+      return { action: "answer", store, agent, id, shown: { decided }, user: this.approver, value };
     };
-    const draw = (error, isBusy) => render(html`<form @submit=${submit}><h2>${title}</h2>${fields}
-      ${error ? html`<p class="problem" role="alert">${error}</p>` : ""}
-      <footer><button type="button" @click=${() => dialog.close()}>Close</button><button class="primary" ?disabled=${isBusy}>${title}</button></footer></form>`, dialog);
-    draw("", false);
-    dialog.showModal();
+    this.ask({ title: `${title} request`, fields, actionOf });
   }
 
-  async send(action) {
+  // Opens an action's dialog. One with a `preview` can be confirmed only once it shows what would run again.
+  async ask({ title, fields, preview = null, actionOf }) {
+    if (document.querySelector("dialog[open]")) return;
+    const dialog = new ActionDialog(title, async (form) => {
+      const { ok, text } = await this.send(actionOf(form));
+      this.page.refresh();
+      if (!ok && dialog.isOpen) return dialog.refuse(sentence(text));
+      dialog.close();
+      this.notify(sentence(text));
+    });
+    if (!preview) return dialog.show(fields, { isComplete: true });
+    dialog.show(html`${fields}<p class="calm">Looking for what would run again…</p>`, { isComplete: false });
+    const { ok, text } = await this.send({ action: "preview", ...preview.target }, "The dashboard did not respond, so it is unknown what would run again");
+    dialog.show(html`${fields}${ok ? preview.fieldsOf(JSON.parse(text)) : problem(sentence(text))}`, { isComplete: ok });
+  }
+
+  async send(action, ifUnanswered = "The dashboard did not respond, so the action may or may not have happened") {
     try {
       const response = await this.page.server.post("actions", action);
       return { ok: response.ok, text: await response.text() };
     } catch {
-      return { ok: false, text: "The dashboard did not respond, so the action may or may not have happened." };
+      return { ok: false, text: ifUnanswered };
     }
   }
 

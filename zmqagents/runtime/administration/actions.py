@@ -1,7 +1,7 @@
 """What an operator can do to durable messages, requests and agents, from the command line or the dashboard.
 
-Both act on the store itself, so that they need no host, and INSPECT stays read-only. The dashboard names a job's time
-of submission too, and so can't hit a namesake in another store.
+Both act on the store itself, so that they need no host, and INSPECT stays read-only. The dashboard passes a ``check``,
+which raises unless its argument is what the page has shown. It sees each version that a compare-and-set would replace.
 """
 
 from __future__ import annotations
@@ -26,11 +26,12 @@ from zmqagents.runtime.durable.core.message import DAY_MS, DurableMessage, Kind,
 from zmqagents.runtime.durable.hosts.heartbeats import live_clusters
 from zmqagents.runtime.durable.hosts.ownership import CLAIM_KEY, owner_in, set_owner
 from zmqagents.runtime.durable.retention import owns_anything
-from zmqagents.runtime.durable.store.approvals import Answer, OpenRequest, decide, read_all, send_signal
+from zmqagents.runtime.durable.store.approvals import Answer, Approval, OpenRequest, decide, read_all, send_signal
 from zmqagents.runtime.durable.store.journal_records import Signal, difference_of, is_resumable
-from zmqagents.runtime.durable.store.redo import prepare_redo
+from zmqagents.runtime.durable.store.redo import prepare_redo, read_retry_cut
 from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.runtime.inspection.reports import Repeats
+from zmqagents.runtime.inspection.stored import repeats_in
 from zmqagents.runtime.schema import APPROVALS, key_of
 from zmqagents.state.group_commit import GroupCommit
 
@@ -135,8 +136,8 @@ class BulkChange(Struct):
     repeats: list[tuple[DurableMessage, Repeats]] = []
 
 
-class RedoPreview(Struct):
-    """The steps, waits and messages that a redo would repeat, and the reasons why it would need ``force``."""
+class Preview(Struct):
+    """The steps, waits and messages that a retry or a redo would repeat, and the reasons why it needs ``force``."""
 
     repeats: Repeats
     risks: list[str]
@@ -144,6 +145,10 @@ class RedoPreview(Struct):
 
 def _is_listed(entry: Entry) -> bool:
     return len(entry.path) == 1 and (entry.kind == "step" or entry.is_wait or entry.is_operation)
+
+
+def _accept(_version: object) -> None:
+    """Let an action apply to whatever is stored."""
 
 
 class Operator:
@@ -207,16 +212,27 @@ class Operator:
             yield message
 
     async def change(
-        self, change: OperatorAction, subject: Subject, message: DurableMessage, *, children: bool
+        self,
+        change: OperatorAction,
+        subject: Subject,
+        message: DurableMessage,
+        *,
+        children: bool,
+        check: Callable[[DurableMessage], None] = _accept,
     ) -> Changed:
         """Apply an action to one message.
 
         Raises JobError if it is refused. With ``children``, a job that has finished is no error.
         """
-        is_eligible = partial(change.applies, subject)
+
+        def is_eligible(latest: DurableMessage) -> bool:
+            check(latest)
+            return change.applies(subject, latest)
+
         made = await messages.change(self._records, message, is_eligible, change.rewrite, self._records.clock.now_ms())
         if made is None:
             message = await self.find(subject, message.agent, message.id, message.kind)
+            check(message)  # its children may be those of another run
             if not children:
                 raise JobError(f"{message.label} can't be {change.done}: its state is {message.status}")
         descendants = await messages.cancel_descendants(self._records, [message] if children else [])
@@ -272,22 +288,37 @@ class Operator:
             await messages.wake_parents(self._records, result.changed)
         return result
 
-    async def preview_redo(self, job: DurableMessage, step: str) -> RedoPreview:
+    async def preview_retry(self, job: DurableMessage) -> Preview:
+        """Describe what a retry would do, without changing anything."""
+        cut = await read_retry_cut(self._records.store, job)
+        return Preview(repeats_in(cut.discarded) or Repeats(0, []), [cut.risk] if cut.risk else [])
+
+    async def preview_redo(self, job: DurableMessage, step: str) -> Preview:
         """Describe what a redo from this step would do, without changing anything. Raises JobError."""
         cut = (await prepare_redo(self._records.store, job, FromStep(step), 0, force=True)).cut
         again = sorted(filter(_is_listed, cut.repeated), key=lambda entry: entry.started_ms)
-        return RedoPreview(Repeats(len(again), [label_of(entry) for entry in again[:MAX_PREVIEWED]]), cut.risks)
+        return Preview(Repeats(len(again), [label_of(entry) for entry in again[:MAX_PREVIEWED]]), cut.risks)
 
-    async def signal(self, job: DurableMessage, signal: Signal) -> DurableMessage:
+    async def signal(
+        self, job: DurableMessage, signal: Signal, *, check: Callable[[DurableMessage], None] = _accept
+    ) -> DurableMessage:
         """Send a signal to a job, and return the updated job.
 
         Raises JobError, or NotApproverError if the wait has approvers.
         """
-        job = await send_signal(self._records, job.key, signal)
+        job = await send_signal(self._records, job.key, signal, check=check)
         await messages.announce_woken(self._records, job)
         return job
 
-    async def answer(self, identifier: str, value: Payload, user: str, *, agent: str | None = None) -> OpenRequest:
+    async def answer(
+        self,
+        identifier: str,
+        value: Payload,
+        user: str,
+        *,
+        agent: str | None = None,
+        check: Callable[[Approval], None] = _accept,
+    ) -> OpenRequest:
         """Decide a request as a member of its group. Raises JobError or InvalidAnswerError.
 
         Without ``agent``, the requests of all agents are searched.
@@ -305,7 +336,7 @@ class Operator:
         if not guard.admits(approver):
             raise NotApproverError(f"{user!r} has made this request, and can't decide it")
         answer = Answer(identifier, approver, json.loads(value[2]), value, RetryPolicy(), DAY_MS)
-        job = await decide(self._records, answer)
+        job = await decide(self._records, answer, check=check)
         if job is not None and job.is_idle:
             await self._records.swap_with_notice(job, job)  # fails only if a host has got ahead of us
         return request

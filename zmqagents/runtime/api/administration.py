@@ -3,7 +3,7 @@
 from zmqagents.runtime.administration.actions import (
     Operator,
     OperatorAction,
-    RedoPreview,
+    Preview,
     Subject,
     change_for,
     redo_from,
@@ -26,7 +26,7 @@ __all__ = [
     "Moment",
     "Operator",
     "OperatorAction",
-    "RedoPreview",
+    "Preview",
     "Subject",
     "agents_of",
     "announce_stop_of",

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from datetime import datetime
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 from msgspec.structs import replace
 
@@ -20,6 +21,7 @@ from zmqagents.runtime.durable.core.message import (
 )
 from zmqagents.runtime.durable.core.transitions import CANCELLED_LATE, CLEANUP_FAILED
 from zmqagents.runtime.durable.jobs.handle import time_of
+from zmqagents.runtime.durable.store.approvals import outcome_of
 from zmqagents.runtime.durable.store.journal_records import JobHistory
 from zmqagents.runtime.inspection.reports import (
     NOT_RETRIED,
@@ -29,9 +31,11 @@ from zmqagents.runtime.schema import (
     split_key,
 )
 from zmqagents.runtime.serialization import json_text
+from zmqagents.runtime.serialization.tagged.compiler import simplified
 
 _NOT_FAILURES = ("suspended", "interrupted", "cancelled", "blocked", "late signal")
 _WAIT_STATUSES = {"done": "done", "timeout": "timed out", "abandoned": "abandoned"}
+_DECISION_STEP = "decided by "  # how a turn's journal names an approver's answer; a replay finds it by that name
 
 TimelineEvent: TypeAlias = "tuple[TimelineEntry, Payload | None]"
 _Stored: TypeAlias = "tuple[Entry, Payload | None]"
@@ -68,7 +72,8 @@ def timeline_of(job: DurableMessage, history: JobHistory, now_ms: int) -> list[T
         status = "received" if position in consumed else "unread"
         row = _entry("signal", signal.name, signal.sent_ms, status=status)
         if signal.user is not None:
-            row.detail = f"{'decided' if signal.approval else 'sent'} by {signal.user.id}:"
+            verb = outcome_of("signal", _json_in(signal.value)) if signal.approval else "sent"
+            row.detail = f"{verb} by {signal.user.id}:"
         events.append((row, signal.value))
     events.sort(key=lambda event: event[0].started)
     rows = [row for row, _ in events]
@@ -154,9 +159,26 @@ def _of_step(job: DurableMessage, step: Entry, value: Payload | None, until_ms: 
     else:
         row.status = "cut off"
     row.path = step.names
+    if step.name.startswith(_DECISION_STEP) and value is not None:
+        _name_decision(row, _json_in(value))
     if step.reset_at:
         row.status += ", released"
     return row, value if step.outcome == "done" or (step.outcome == "abandoned" and step.has_result) else None
+
+
+def _name_decision(row: TimelineEntry, decision: Any) -> None:
+    """Rename the step that records an approver's answer, as in "approved by bob"."""
+    if isinstance(decision, dict) and decision.keys() >= {"request", "answer"}:  # else it is an application's step
+        verb = outcome_of(decision.get("kind", "approval"), decision["answer"])
+        row.name = f"{verb} by {row.name.removeprefix(_DECISION_STEP)}"
+        row.path = [row.name]
+
+
+def _json_in(payload: Payload) -> Any:
+    """Return a payload's JSON value, or None if it has another format."""
+    with suppress(ValueError, RecursionError):
+        return json_text.decode(simplified(*payload[1:])[1])
+    return None
 
 
 def _discarded_steps(history: JobHistory) -> Iterator[TimelineEntry]:
