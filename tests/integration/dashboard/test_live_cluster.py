@@ -157,7 +157,7 @@ async def test_operator_deals_with_what_was_stored_before_the_page_opened(cluste
     @script
     async def pay(agent):
         await step("charge", charge)
-        return await wait_for_signal("shipped"), await wait_for_signal("refund", approvers="managers")
+        return await wait_for_signal("shipped"), await wait_for_signal("refund", approvers="managers", arguments=markup)
 
     @script
     async def hang(agent):
