@@ -280,7 +280,6 @@ async def test_runs_show_their_user_and_are_filtered_by_it(show):
     await page.get_by_title("All runs of ann").click()
     await expect(users).to_have_text(["ann"])
     await page.get_by_label("User").fill("bob")
-    await page.get_by_role("button", name="Filter").click()
     await expect(users).to_have_text(["bob"])
 
 

@@ -3,18 +3,12 @@
 import { html } from "./vendor/lit-html.js";
 import { count, duration, plural } from "./format.js";
 import { List, requestCards } from "./lists.js";
+import { Resource } from "./resource.js";
 import { StepTree } from "./tree.js";
-import { agentLink, badge, costCells, durationOf, empty, linkTo, listLink, moment, problem, repetitionOf, Resource, runCell, stateOf, table, tokensOf, userLink, warningMark } from "./widgets.js";
+import { agentLink, badge, costCells, durationOf, empty, keyed, linkTo, listLink, moment, problem, repetitionOf, rowsOf, runCell, stateOf, table, tokensOf, userLink, warningMark } from "./widgets.js";
 
 const PREVIEWED = 5;
 const KINDS = { job: "Jobs", reminder: "Reminders", event: "Stored events" };
-
-// Parses "type/key", "type/key job-id" or "type". A key that contains spaces can be quoted.
-export function linkOfSearch(text) {
-  const [, quoted, plain, job] = text.match(/^(?:"(.+)"|(\S+))(?:\s+(.+))?$/s);
-  const agent = quoted ?? plain;
-  return linkTo(job !== undefined && !agent.includes("/") ? `${agent}/default` : agent, job);
-}
 
 const omitted = (number) => (number > 0 ? empty(`and ${count(number)} more`) : "");
 const payload = (text) => (text === null ? empty(html`Hidden. <code>zmqagents dashboard --show-payloads</code> shows payloads.`) : html`<pre>${text}</pre>`);
@@ -37,7 +31,7 @@ function messages(view, kind) {
   const row = (message) => html`<tr>${runCell(message)}${isType ? html`<td class="id">${agentLink(message.agent)}</td>` : ""}
     <td>${badge(stateOf(message))}${warningMark(message)}</td>${kind === "job" ? costCells(message) : ""}<td>${message.attempts}</td><td>${moment(message.submitted)}</td></tr>`;
   return html`<section class="full"><h2>${isType && kind === "job" ? "Unfinished jobs" : KINDS[kind]} <small>${stored.is_complete || !counts.length ? "" : "at least "}${counts.map(([state, number]) => `${count(number)} ${state}`).join(", ")}</small></h2>
-    ${listed.length ? table(`rows runs messages ${kind}`, ["Message", ...(isType ? ["agent"] : []), "state", ...(kind === "job" ? ["duration", "tokens"] : []), "attempts", "submitted"], listed.map(row)) : empty("None.")}
+    ${listed.length ? table(`rows runs messages ${kind}`, ["Message", ...(isType ? ["agent"] : []), "state", ...(kind === "job" ? ["duration", "tokens"] : []), "attempts", "submitted"], rowsOf(listed, row)) : empty("None.")}
     ${omitted(counts.reduce((sum, [, number]) => sum + number, 0) - listed.length)}</section>`;
 }
 
@@ -53,11 +47,13 @@ function agentView(view) {
   const [handlers, queue] = [live.flatMap((report) => report.handlers), live.flatMap((report) => report.queue)];
   const queued = total("queued");
   const { stored } = view;
-  const state = stored?.state_bytes ? payload(stored.state) : empty(stored ? "Nothing is persisted." : view.store_error ? "Unknown." : "In memory only: there is no store.");
-  return html`${requests(stored?.requests)}<section class="wide"><h2>Running <small>${plural(total("running"), "handler")}, and where each awaits</small></h2>
-      ${handlers.length ? handlers.map((report) => handler(report, view)) : empty("Nothing.")}${omitted(total("running") - handlers.length)}</section>
-    <section class="narrow"><h2>Queue <small>${plural(queued, "message")}</small></h2>
-      ${queue.length ? table("queue", ["Message", "waiting for"], queue.map((message) => html`<tr><td>${message.message_type}</td><td>${duration(message.waited_s)}</td></tr>`)) : empty("Nothing.")}
+  const isKnown = live.length === view.hosts.length;
+  const nothing = empty(isKnown ? "Nothing." : "Can't tell: a host did not respond.");
+  const state = stored?.state_bytes ? payload(stored.state) : empty(stored ? "Nothing is persisted." : view.store_error ? "Can't tell." : "In memory only: there is no store.");
+  return html`${requests(stored?.requests)}<section class="wide"><h2>Running <small>${isKnown ? `${plural(total("running"), "handler")}, and ` : ""}where each awaits</small></h2>
+      ${handlers.length ? keyed(handlers, (report) => report.message_id, (report) => handler(report, view)) : nothing}${omitted(total("running") - handlers.length)}</section>
+    <section class="narrow"><h2>Queue <small>${isKnown ? plural(queued, "message") : ""}</small></h2>
+      ${queue.length ? table("queue", ["Message", "waiting for"], queue.map((message) => html`<tr><td>${message.message_type}</td><td>${duration(message.waited_s)}</td></tr>`)) : nothing}
       ${omitted(queued - queue.length)}
       <h2 class="below">State <small>${stored?.state_bytes ? `${plural(stored.state_bytes, "byte")} in ${view.store}${stored.state_version > 1 ? `, version ${stored.state_version}` : ""}` : ""}</small></h2>${state}</section>
     ${stored ? Object.keys(KINDS).map((kind) => messages(view, kind)) : ""}`;
@@ -110,10 +106,11 @@ export class Details {
   }
 
   body() {
-    const { agent, type, job, resource: { data: view, error } } = this;
+    const { agent, type, job, resource } = this;
+    const view = resource.data;
     const path = [[linkTo(type), type], ...(agent === type ? [] : [[linkTo(agent), agent]]), ...(job === null ? [] : [[linkTo(agent, job), job]])];
     return html`<nav aria-label="Breadcrumb">${path.map(([link, name], index) => (index === path.length - 1 ? html`<b>${name}</b>` : html`<a href=${link}>${name}</a> <small>›</small> `))}
-        ${job === null ? html`<a class="more" href=${listLink("runs", { prefix: agent === type ? `${type}/` : agent })}>all runs</a>` : ""}<output>${view?.location ?? "Loading…"}</output></nav>
-      ${problem(error || (view?.store_error && `The store can't be read: ${view.store_error}`))}<main class="details">${view ? this.sections(view) : ""}</main>`;
+        ${job === null ? html`<a class="more" href=${listLink("runs", { prefix: agent === type ? `${type}/` : agent })}>all runs</a>` : ""}<output>${view?.location ?? (resource.error ? "Unknown." : "Loading…")}</output></nav>
+      ${problem(resource.problem || (view?.store_error && `Can't tell what is stored. The store can't be read: ${view.store_error}`))}<main class="details">${view ? this.sections(view) : ""}</main>`;
   }
 }

@@ -1,24 +1,27 @@
 // The store's runs, approvals, dead letters and schedules, and the alerts that follow from them.
 
 import { html } from "./vendor/lit-html.js";
+import { live } from "./vendor/directives/live.js";
 import { requestText } from "./actions.js";
 import { ago, count, plural } from "./format.js";
-import { agentLink, badge, costCells, empty, linkTo, listLink, moment, problem, repetitionOf, Resource, runCell, stateOf, table, userLink, warningMark } from "./widgets.js";
+import { Resource } from "./resource.js";
+import { agentLink, badge, costCells, empty, linkTo, listLink, moment, problem, repetitionOf, rowsOf, runCell, stateOf, table, userLink, warningMark } from "./widgets.js";
 
 export const LISTS = { runs: "Runs", approvals: "Approvals", dead: "Dead letters", schedules: "Schedules" };
 const STATES = ["", "failed", "waiting", "running", "queued", "finished", "succeeded", "cancelled"];
 const UNHOSTED_MS = 15_000; // a restart leaves a type without a host for a moment
+const TYPING_MS = 250; // a filter's read can be costly, so it waits for the next key
 
 // A search that has stopped early gives a lower bound.
 const amount = (listing, noun) => `${listing.next ? "At least " : ""}${plural(listing.count, noun)}`;
 
 // The findings from the store's summary; see Cluster.diagnose.
-export function storedFindings({ data, error }) {
-  if (error) return [{ level: "bad", title: "Stored work is unknown:", text: error }];
-  if (!data?.summary) return [];
+export function storedFindings({ data, error, isStale, age }) {
+  if (error) return [{ level: "bad", title: "Can't tell what is stored.", text: error }];
+  const found = isStale ? [{ level: "warn", title: "Alerts about stored work are stale:", text: `the store has not answered for ${age}.` }] : [];
+  if (!data?.summary) return found;
   const { dead, failed, approvals, retrying, blocked, stopped, due_since: dueSince } = data.summary;
   const latest = ({ messages: [message] }) => `${message.agent}, ${ago(message.changed ?? message.submitted)}: ${message.last_error}`;
-  const found = [];
   if (dead.count) found.push({ level: "bad", link: listLink("dead"), title: `${amount(dead, "dead letter")}:`, text: latest(dead) });
   if (failed.count) found.push({ level: "bad", link: listLink("runs", { state: "failed" }), title: `${amount(failed, "failed run")}:`, text: latest(failed) });
   if (stopped.count) {
@@ -45,10 +48,20 @@ export function calmText({ data }) {
 }
 
 export function requestCards(requests, buttonsOf) {
-  return requests.map((request) => html`<article class="request">
+  return rowsOf(requests, (request) => html`<article class="request">
     <div>${requestText(request)}<p class="calm">${request.job ? html`<a href=${linkTo(request.agent, request.job)}>${request.agent} ${request.job}</a>` : agentLink(request.agent)}
       ${request.user ? `· for ${request.user}` : ""} ${request.approvers ? `· approvers: ${request.approvers}` : ""} ${request.created ? html`· asked ${moment(request.created)}` : ""}</p></div>
     <div class="buttons">${buttonsOf(request)}</div></article>`);
+}
+
+// The cursors of the pages after the first, up to the one that the address names.
+function cursorsOf(query) {
+  try {
+    const cursors = JSON.parse(query.get("after"));
+    return Array.isArray(cursors) ? cursors : [];
+  } catch {
+    return []; // a link that was cut short
+  }
 }
 
 export class List {
@@ -56,15 +69,16 @@ export class List {
     Object.assign(this, { page, limit });
     this.subject = query.get("list");
     this.filters = { state: query.get("state") ?? "", prefix: query.get("prefix") ?? "", text: query.get("text") ?? "", user: (this.subject === "runs" && query.get("user")) || "" };
-    this.cursors = []; // of the pages after the first, up to this one
+    this.typed = { ...this.filters }; // the same, but with the spaces at either end
+    this.cursors = cursorsOf(query);
     this.open();
   }
 
-  open() {
+  open(delayMs = 0) {
     const { state, prefix, text, user } = this.filters;
     const query = new URLSearchParams({ subject: this.subject, state, agent: prefix, text, user, limit: this.limit, after: JSON.stringify(this.cursors.at(-1) ?? null) });
     this.resource?.stop();
-    this.resource = new Resource(this.page, `list?${query}`);
+    this.resource = new Resource(this.page, `list?${query}`, { delayMs });
   }
 
   get resources() {
@@ -72,29 +86,36 @@ export class List {
   }
 
   turn(cursors) {
-    this.cursors = cursors;
-    this.open();
-    this.page.redraw();
+    location.hash = listLink(this.subject, { ...this.filters, after: cursors.length && JSON.stringify(cursors) });
     scrollTo(0, 0);
   }
 
-  filter(event) {
-    event.preventDefault();
-    const form = new FormData(event.target);
-    location.hash = listLink(this.subject, { state: this.filters.state, prefix: form.get("prefix").trim(), text: form.get("text").trim(), user: form.get("user")?.trim() });
+  // The list, its links and the address follow each key, so no field shows a filter that doesn't apply.
+  filter({ name, value }) {
+    this.typed[name] = value;
+    this.filters[name] = value.trim();
+    this.cursors = [];
+    this.open(TYPING_MS);
+    this.page.redraw();
+    history.replaceState(null, "", listLink(this.subject, this.filters));
   }
 
   body() {
+    const isRuns = this.subject === "runs";
+    const chip = (state) => html`<a href=${listLink("runs", { ...this.filters, state })} aria-current=${state === this.filters.state}>${state || "all"}</a>`;
+    const field = (name, label) => html`<input name=${name} .value=${live(this.typed[name])} placeholder=${label} aria-label=${label} autocomplete="off" spellcheck="false">`;
+    return html`${problem(this.resource.problem)}<main><section class="full list">
+      <div class="filters">${isRuns ? html`<div class="chips">${STATES.map(chip)}</div>` : html`<h2>${LISTS[this.subject]}</h2>`}
+        <search @input=${(event) => this.filter(event.target)}>${isRuns ? field("user", "User") : ""}${field("prefix", "Agent prefix")}${field("text", "Contains")}</search></div>
+      ${this.unknown() ?? this.results(this.resource.data)}</section></main>`;
+  }
+
+  // What stands for the items while nothing is known of them. Old rows stay after a failure, but not an old "None".
+  unknown() {
     const { data, error } = this.resource;
-    const { state, prefix, text, user } = this.filters;
-    const chip = (choice) => html`<a href=${listLink("runs", { state: choice, prefix, text, user })} aria-current=${choice === state}>${choice || "all"}</a>`;
-    return html`${problem(error)}<main><section class="full list">
-      <div class="filters">${this.subject === "runs" ? html`<div class="chips">${STATES.map(chip)}</div>` : html`<h2>${LISTS[this.subject]}</h2>`}
-        <form @submit=${(event) => this.filter(event)}>
-          ${this.subject === "runs" ? html`<input name="user" .value=${user} placeholder="User" aria-label="User" autocomplete="off" spellcheck="false">` : ""}
-          <input name="prefix" .value=${prefix} placeholder="Agent prefix" aria-label="Agent prefix" autocomplete="off" spellcheck="false">
-          <input name="text" .value=${text} placeholder="Contains" aria-label="Contains" autocomplete="off" spellcheck="false"><button>Filter</button></form></div>
-      ${data ? this.results(data) : empty(error ? "Unknown." : "Loading…")}</section></main>`;
+    if (error && !data?.listing?.count) return empty("Can't tell.");
+    if (!data) return empty("Loading…");
+    return data.listing ? null : empty("There is no store, so nothing is listed. Workers get one with --state or ZMQAGENTS_STATE.");
   }
 
   // The first few items, as a section of another view.
@@ -102,18 +123,23 @@ export class List {
     const { listing, store } = this.resource.data ?? {};
     const title = this.filters.state === "failed" ? "Failed runs" : LISTS[this.subject];
     return html`<section class="full"><h2>${title} ${listing?.next ? html`<a class="more" href=${listLink(this.subject, this.filters)}>more</a>` : ""}</h2>
-      ${listing ? this.matches(listing, store, "None.") : empty(this.resource.error || "Loading…")}</section>`;
+      ${this.unknown() ?? this.matches(listing, store, "None.")}</section>`;
   }
 
   results({ listing, store }) {
-    if (!listing) return empty("There is no store, so nothing is listed. Workers get one with --state or ZMQAGENTS_STATE.");
     const { cursors } = this;
     const isFiltered = Object.values(this.filters).some(Boolean);
     return html`${this.matches(listing, store, `No ${cursors.length ? "further " : ""}${isFiltered ? "matching " : ""}${LISTS[this.subject].toLowerCase()}.`)}
       ${this.subject === "runs" && this.filters.text && !listing.count ? html`<p class="calm">The filter searches ids, agents, classes and errors, and with <code>--show-payloads</code> the start of each input. It doesn't search responses.</p>` : ""}
       <footer><small>${cursors.length ? `Page ${cursors.length + 1}: ` : ""}${count(listing.count)} shown${listing.next ? ", and more to search" : ""}, from ${store}</small>
-        ${cursors.length ? html`<button @click=${() => this.turn(cursors.slice(0, -1))}>Previous</button>` : ""}
-        ${listing.next ? html`<button @click=${() => this.turn([...cursors, listing.next])}>${listing.count ? "Next" : "Search further"}</button>` : ""}</footer>`;
+        ${cursors.length || listing.next ? this.pager(listing) : ""}</footer>`;
+  }
+
+  // Both buttons keep their places, so a quick second click can't turn the other way.
+  pager({ count: shown, next }) {
+    const { cursors } = this;
+    return html`<button data-repeats ?disabled=${!cursors.length} @click=${() => this.turn(cursors.slice(0, -1))}>Previous</button>
+      <button data-repeats ?disabled=${!next} @click=${() => this.turn([...cursors, next])}>${shown || !next ? "Next" : "Search further"}</button>`;
   }
 
   matches(listing, store, none) {
@@ -122,19 +148,19 @@ export class List {
   }
 
   table(messages, store) {
-    const names = (message) => html`<td class="id lead"><a href=${linkTo(message.agent, message.id)} title=${message.id}>${message.id}</a></td><td class="id">${agentLink(message.agent)}</td><td>${message.message_type}</td>`;
+    const names = (message) => html`<td class="id lead"><a href=${linkTo(message.agent, message.id)} title=${message.id}>${message.id}</a></td><td class="id">${agentLink(message.agent)}</td><td class="id" title=${message.message_type}>${message.message_type}</td>`;
     const note = (text) => html`<td class="note" title=${text}>${text}</td>`;
     if (this.subject === "schedules") {
-      const row = (message) => html`<tr>${names(message)}<td>${repetitionOf(message) || "once"}</td>
-        <td>${message.state === "running" ? badge("running") : message.due && html`${new Date(message.due).toLocaleString("sv")} <small>${ago(message.due)}</small>`}</td>${note(message.last_error ?? "")}
+      const row = (message) => html`<tr>${names(message)}<td class="words">${repetitionOf(message) || "once"}</td>
+        <td class="words">${message.state === "running" ? badge("running") : message.due && html`${new Date(message.due).toLocaleString("sv")} <small>${ago(message.due)}</small>`}</td>${note(message.last_error ?? "")}
         <td class="buttons">${this.page.actions.messageButtons(message, store)}</td></tr>`;
-      return table("rows", ["Name", "agent", "message", "repeats", "next, in your time zone", "last error", ""], messages.map(row));
+      return table("rows schedules", ["Name", "agent", "message", "repeats", "next, in your time zone", "last error", ""], rowsOf(messages, row));
     }
     const isDead = this.subject === "dead";
     const hasUsers = messages.some((message) => message.user);
     const row = (message) => html`<tr>${runCell(message)}${hasUsers ? html`<td class="id">${userLink(message.user)}</td>` : ""}<td class="id">${agentLink(message.agent)}</td><td>${isDead ? message.kind : badge(stateOf(message))}${warningMark(message)}</td>
       ${isDead ? "" : costCells(message)}<td>${moment(message.changed ?? message.submitted)}</td>
       <td class="buttons">${this.page.actions.messageButtons(message, store)}</td></tr>`;
-    return table("rows runs", ["Message", ...(hasUsers ? ["user"] : []), "agent", ...(isDead ? ["kind"] : ["state", "duration", "tokens"]), "changed", ""], messages.map(row));
+    return table("rows runs", ["Message", ...(hasUsers ? ["user"] : []), "agent", ...(isDead ? ["kind"] : ["state", "duration", "tokens"]), "changed", ""], rowsOf(messages, row));
   }
 }

@@ -1,57 +1,52 @@
-// Reads the stream of samples of the cluster, and draws the page after each.
+// Draws the page after each sample of the cluster.
 
 import { render } from "./vendor/lit-html.js";
 import "./clicks.js";
+import { Aim } from "./aim.js";
 import { Cluster } from "./model.js";
 import { Page } from "./page.js";
+import { SampleStream } from "./resource.js";
+
+const TICK_MS = 1_000;
 
 const token = new URLSearchParams(location.search).get("token") ?? "";
 const cluster = new Cluster();
 const server = {
-  get: (path) => fetch(`${path}&token=${encodeURIComponent(token)}`),
+  get: (path, signal) => fetch(`${path}&token=${encodeURIComponent(token)}`, { signal }),
   post: (path, body) => fetch(path, { method: "POST", headers: { "content-type": "application/json", "x-dashboard-token": token }, body: JSON.stringify(body) }),
 };
 const root = document.body.appendChild(document.createElement("div")); // dialogs stand beside it
-const page = new Page(cluster, () => draw(), server);
+const stream = new SampleStream(`looks?token=${encodeURIComponent(token)}`, show, draw);
+const page = new Page(cluster, draw, server, stream);
+const aim = new Aim(root, () => page.actions.notify("The list has moved, so that click was ignored. Pause holds it still."));
 
 function draw() {
-  render(page.body(), root);
+  aim.keep(() => render(page.body(), root));
   page.drawCharts();
 }
 
+const members = () => [...cluster.processes.keys()].join();
+
 let waiting = false;
-function show({ data }) {
-  cluster.update(JSON.parse(data));
-  page.isLive = true;
+function show(sample) {
+  const before = members();
+  cluster.update(sample);
   if (waiting || page.isPaused) return;
   waiting = true; // several samples arrive at once after connecting; a page in the background draws nothing
+  const hasOtherMembers = members() !== before;
   requestAnimationFrame(() => {
     waiting = false;
+    if (hasOtherMembers) page.refresh(); // the store is read through them
     draw();
   });
 }
 
-let samples;
-function follow() {
-  samples = new EventSource(`looks?token=${encodeURIComponent(token)}`);
-  samples.onmessage = show;
-  samples.onerror = () => {
-    page.isLive = false;
-    page.isExpired = samples.readyState === EventSource.CLOSED; // a dashboard that has restarted refuses the old token
-    draw();
-  };
-}
+// Nothing else draws a page that has stopped receiving.
+setInterval(() => {
+  if (!document.hidden && !page.isPaused && page.status !== "live") draw();
+}, TICK_MS);
 
-// A page that has been hidden for a while costs the cluster nothing.
-const HIDDEN_MS = 300_000;
-let timer;
-function pauseWhileHidden() {
-  clearTimeout(timer);
-  if (document.hidden) timer = setTimeout(() => samples.close(), HIDDEN_MS);
-  else if (samples.readyState === EventSource.CLOSED && !page.isExpired) follow();
-}
-
-document.addEventListener("visibilitychange", pauseWhileHidden);
-follow();
-pauseWhileHidden(); // it may have been opened in the background
+document.addEventListener("visibilitychange", () => {
+  if (!document.hidden && !page.isPaused) page.refresh();
+});
 draw();

@@ -4,19 +4,22 @@ import uPlot from "./vendor/uPlot.esm.js";
 import { html } from "./vendor/lit-html.js";
 import { Actions } from "./actions.js";
 import { colourOf, style, typeOf } from "./colours.js";
-import { Details, linkOfSearch } from "./details.js";
+import { Details } from "./details.js";
 import { graph } from "./graph.js";
 import { count, duration, percent, plural, size } from "./format.js";
 import { distribution, percentile } from "./histogram.js";
 import { calmText, List, LISTS, storedFindings } from "./lists.js";
+import { Resource } from "./resource.js";
+import { linkOfSearch, Search } from "./search.js";
 import { Timeline } from "./timeline.js";
-import { agentLink, linkTo, listLink, Resource } from "./widgets.js";
+import { agentLink, keyed, linkTo, listLink } from "./widgets.js";
 
 const SHOWN_FINDINGS = 4; // until the viewer asks for all
 
 const SUMMARY_MS = 5_000;
 const LEVELS = ["bad", "warn", "info"];
 
+const keyOf = ({ link, agent, title }) => link ?? agent ?? title; // of a finding, whose title may hold a count
 const typeCell = (name) => html`<td class="name" title=${name}><i class="dot" style="background:${colourOf(name)}"></i><a href=${linkTo(name)}>${name}</a></td>`;
 
 // A curve over the last two minutes; pointing at it shows the value of that moment.
@@ -58,10 +61,10 @@ class Curve {
 }
 
 export class Page {
-  constructor(cluster, redraw, server) {
-    Object.assign(this, { cluster, redraw, server, isLive: false, isExpired: false, isPaused: false, isOpen: false, chosen: null });
+  constructor(cluster, redraw, server, stream) {
+    Object.assign(this, { cluster, redraw, server, stream, isPaused: false, isOpen: false, chosen: null });
     this.actions = new Actions(this);
-    this.summary = new Resource(this, "summary?", SUMMARY_MS);
+    this.summary = new Resource(this, "summary?", { refreshMs: SUMMARY_MS });
     this.navigate();
     addEventListener("hashchange", () => {
       this.navigate();
@@ -76,16 +79,39 @@ export class Page {
     matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => redraw()); // a canvas has no style sheet
   }
 
-  // The URL's fragment selects a list, an agent or a job; without one, the page shows the cluster.
+  // The URL's fragment selects a list, an agent, a job or a search; without one, the page shows the cluster.
   navigate() {
     const query = new URLSearchParams(location.hash.slice(1));
     this.view?.resources.forEach((resource) => resource.stop());
     this.list = Object.hasOwn(LISTS, query.get("list")) ? query.get("list") : null;
-    this.view = this.list ? new List(this, query) : query.get("agent") ? new Details(this, query) : null;
+    if (this.list) this.view = new List(this, query);
+    else if (query.get("agent")) this.view = new Details(this, query);
+    else this.view = query.get("find") ? new Search(this, query.get("find")) : null;
+  }
+
+  get resources() {
+    return [this.summary, ...(this.view?.resources ?? [])];
   }
 
   refresh() {
-    for (const resource of [this.summary, ...(this.view?.resources ?? [])]) resource.refresh();
+    for (const resource of this.resources) resource.refresh();
+  }
+
+  togglePause() {
+    this.isPaused = !this.isPaused;
+    if (!this.isPaused) this.refresh();
+    this.redraw();
+  }
+
+  // "live" only if that is true of everything on the page.
+  get status() {
+    const { stream, resources } = this;
+    if (stream.isExpired) return "token expired: open the dashboard's new URL";
+    if (this.isPaused) return "paused";
+    if (!stream.isConnected) return "reconnecting";
+    if (resources.some(({ data, error }) => error && !data)) return "store unknown";
+    const [oldest] = [stream, ...resources].filter((source) => source.isStale).sort((a, b) => a.receivedMs - b.receivedMs);
+    return oldest ? `stale for ${oldest.age}` : "live";
   }
 
   // All findings, most urgent first. Within a level, stored problems come before transient ones.
@@ -110,7 +136,7 @@ export class Page {
   find(event) {
     event.preventDefault();
     const text = new FormData(event.target).get("id").trim();
-    location.hash = text ? linkOfSearch(text) : "";
+    location.hash = text ? linkOfSearch(text, this.cluster.types) : "";
   }
 
   body() {
@@ -130,7 +156,7 @@ export class Page {
     const { cluster } = this;
     return html`${cluster.processes.size ? html`
         ${this.findings()}${this.tiles()}
-        <main>
+        <main class="overview">
           <section class="wide"><h2>Traffic <small>messages per second, by agent type</small>
             <span class="legend"><i class="line"></i>calls <i class="line dotted"></i>events <i class="line red"></i>failing</span></h2>${graph(cluster)}</section>
           <section class="narrow"><h2>Processes</h2>${this.processes()}</section>
@@ -143,23 +169,23 @@ export class Page {
   }
 
   head() {
-    const { cluster } = this;
+    const { cluster, status } = this;
     const agents = [...cluster.processes.values()].reduce((sum, process) => sum + process.agents, 0);
     document.title = `${cluster.name || "zmqagents"}${this.allFindings.some((finding) => finding.level === "bad") ? " ⚠" : ""}`;
     const hosts = cluster.hosts > 1 ? ` on ${cluster.hosts} hosts` : "";
     return html`<header>
       <img src="static/icon.svg" alt="" width="26" height="26"><h1>${cluster.name || "zmqagents"}</h1>
       <span class="sub">${plural(cluster.processes.size, "process")}${hosts} · ${plural(agents, "agent")} of ${plural([...cluster.types.values()].filter((type) => type.agents).length, "type")}</span>
-      <form @submit=${(event) => this.find(event)}><input name="id" placeholder="Find: type/key, or type/key job-id" aria-label="Find agent or job" autocomplete="off" spellcheck="false"></form>
-      <span class="live ${this.isLive && !this.isPaused ? "" : "off"}">${this.isExpired ? "token expired: open the dashboard's new URL" : this.isPaused ? "paused" : this.isLive ? "live" : "reconnecting"}</span>
-      <button @click=${() => { this.isPaused = !this.isPaused; this.redraw(); }}>${this.isPaused ? "Resume" : "Pause"}</button>
+      <form @submit=${(event) => this.find(event)}><input name="id" placeholder="Find: type, type/key or job id" aria-label="Find agent or job" autocomplete="off" spellcheck="false"></form>
+      <span class="live ${status === "live" ? "" : "off"}">${status}</span>
+      <button @click=${() => this.togglePause()}>${this.isPaused ? "Resume" : "Pause"}</button>
     </header>`;
   }
 
   findings() {
     const found = this.allFindings;
     const all = found.length > SHOWN_FINDINGS || this.isOpen ? html`<button aria-expanded=${this.isOpen} @click=${() => { this.isOpen = !this.isOpen; this.redraw(); }}>${this.isOpen ? "Show less" : `Show all ${found.length}`}</button>` : "";
-    return html`<div class="findings ${this.isOpen ? "open" : ""}"><div role="status">${found.length ? found.slice(0, this.isOpen ? undefined : SHOWN_FINDINGS).map((finding) => html`<p class=${finding.level} title="${finding.title} ${finding.text}"><span><b>${finding.link || finding.agent ? html`<a href=${finding.link ?? linkTo(finding.agent)}>${finding.title}</a>` : finding.title}</b> ${finding.text}</span></p>`) : html`<p class="calm">${calmText(this.summary)}</p>`}</div>${all}</div>`;
+    return html`<div class="findings ${this.isOpen ? "open" : ""}"><div role="status">${found.length ? keyed(found.slice(0, this.isOpen ? undefined : SHOWN_FINDINGS), keyOf, (finding) => html`<p class=${finding.level} title="${finding.title} ${finding.text}"><span><b>${finding.link || finding.agent ? html`<a href=${finding.link ?? linkTo(finding.agent)}>${finding.title}</a>` : finding.title}</b> ${finding.text}</span></p>`) : html`<p class="calm">${calmText(this.summary)}</p>`}</div>${all}</div>`;
   }
 
   tiles() {
@@ -184,7 +210,7 @@ export class Page {
         const state = process.isBusy ? "busy" : process.state;
         const types = Object.entries(process.stats?.agents ?? {}).sort();
         return html`<tr title=${process.stats ? `${process.name} on ${process.stats.host}, pid ${process.stats.pid}, ${process.stats.version}` : `${process.name} reports no statistics`}>
-          <td class="process">${this.cluster.label(process.name)}</td><td><span class="state ${state}">${state}</span>${process.behind.length ? html` <span class="state" title=${process.behind.join(", ")}>behind</span>` : ""}</td>
+          <td class="process">${this.cluster.label(process.name)}</td><td class="words"><span class="state ${state}">${state}</span>${process.behind.length ? html` <span class="state" title=${process.behind.join(", ")}>behind</span>` : ""}</td>
           <td><span class="bar agents" style="width:${Math.max(2, 74 * Math.sqrt(process.agents / max))}px">${types.map(([type, number]) => html`<i title="${type}: ${number}" style="flex:${number};background:${colourOf(type)}"></i>`)}</span> <small>${count(process.agents)}</small></td>
           <td><span class="bar cpu" title=${percent(process.cpu)}><i class=${process.cpu > 0.9 ? "hot" : ""} style="width:${Math.min(100, 100 * process.cpu)}%"></i></span></td>
           <td class="n">${size(process.stats?.memory_bytes)}</td><td class="n ${process.lagS > 0.2 ? "hot" : ""}">${process.stats || process.lateS ? duration(process.lagS) : "–"}</td>
@@ -195,10 +221,10 @@ export class Page {
   types() {
     const all = [...this.cluster.types.values()].filter((type) => type.agents || type.count || type.waiting || type.processes.size).sort((a, b) => b.rate - a.rate || a.name.localeCompare(b.name));
     return html`<div class="scroll"><table class="types"><thead><tr><th>Agent type</th><th class="n">agents</th><th class="n">hosts</th><th class="n">msg/s</th><th class="n">median</th><th class="n">p99</th>
-      <th>1 ms … 1 min</th><th class="n">running</th><th class="n">queued</th><th class="n">cancelled</th><th class="n">failed</th></tr></thead><tbody>${all.map((type) => {
+      <th class="optional">1 ms … 1 min</th><th class="n">running</th><th class="n">queued</th><th class="n">cancelled</th><th class="n">failed</th></tr></thead><tbody>${keyed(all, (type) => type.name, (type) => {
         const failed = type.count ? type.failed / type.count : 0;
         return html`<tr>${typeCell(type.name)}<td class="n">${count(type.agents)}</td><td class="n">${type.processes.size}</td><td class="n">${count(type.rate)}</td>
-          <td class="n">${duration(percentile(type.latencies, 50))}</td><td class="n">${duration(percentile(type.latencies, 99))}</td><td>${this.spread(type)}</td>
+          <td class="n">${duration(percentile(type.latencies, 50))}</td><td class="n">${duration(percentile(type.latencies, 99))}</td><td class="optional">${this.spread(type)}</td>
           <td class="n">${count(type.running)}</td><td class="n ${type.waiting ? "warm" : "calm"}">${count(type.waiting)}</td><td class="n calm">${count(type.cancelled)}</td><td class="n ${failed >= 0.01 ? "hot" : "calm"}">${percent(failed)}</td></tr>`;
       })}</tbody></table></div>`;
   }
@@ -208,7 +234,7 @@ export class Page {
     if (!tokens.length) return "";
     return html`<h2>Tokens <small>since the running processes started</small></h2><div class="scroll"><table class="tokens">
       <thead><tr><th>Agent type</th><th class="n">input</th><th class="n">output</th></tr></thead>
-      <tbody>${tokens.map(({ name, input, output }) => html`<tr>${typeCell(name)}<td class="n">${count(input)}</td><td class="n">${count(output)}</td></tr>`)}</tbody></table></div>`;
+      <tbody>${keyed(tokens, ({ name }) => name, ({ name, input, output }) => html`<tr>${typeCell(name)}<td class="n">${count(input)}</td><td class="n">${count(output)}</td></tr>`)}</tbody></table></div>`;
   }
 
   queues() {
@@ -223,7 +249,7 @@ export class Page {
     ];
     return html`<h2>Queues <small>concurrency limits and jobs</small></h2><div class="scroll"><table class="queues">
       <thead><tr><th>Agent type</th>${headings.map((heading) => html`<th class="n">${heading}</th>`)}</tr></thead>
-      <tbody>${queues.map((queue) => html`<tr>${typeCell(queue.name)}${cells(queue).map((cell) => html`<td class="n">${cell}</td>`)}</tr>`)}</tbody></table></div>`;
+      <tbody>${keyed(queues, (queue) => queue.name, (queue) => html`<tr>${typeCell(queue.name)}${cells(queue).map((cell) => html`<td class="n">${cell}</td>`)}</tr>`)}</tbody></table></div>`;
   }
 
   spread(type) {
@@ -236,7 +262,7 @@ export class Page {
     const all = this.cluster.notable;
     if (!all.length) return html`<p class="empty">None seen in the last minute.</p>`;
     const chosen = this.shown;
-    return html`<div class="scroll"><table class="calls"><thead><tr><th>Agent</th><th>message</th><th>sender</th><th>process</th><th class="n">time</th><th>status</th></tr></thead><tbody>${all.map((run) => html`
+    return html`<div class="scroll"><table class="calls"><thead><tr><th>Agent</th><th>message</th><th>sender</th><th>process</th><th class="n">time</th><th>status</th></tr></thead><tbody>${keyed(all, (run) => `${run.node} ${run.agent} ${run.began_ms}`, (run) => html`
       <tr class=${run === chosen ? "chosen" : ""} @click=${() => this.choose(run)} title=${run.error ?? ""}><td><i class="dot" style="background:${colourOf(typeOf(run.agent))}"></i>${agentLink(run.agent)}</td><td>${run.message}</td>
         <td><small>${run.sender || "client"}</small></td><td class="process" title=${run.process}><small>${this.cluster.label(run.process)}</small></td><td class="n">${duration(run.seconds)}</td><td class=${run.failed ? "hot" : "calm"}>${run.failed ? run.error.split(":", 1)[0] : run.error ? "cancelled" : run.number ? "ok" : "running"}</td></tr>`)}</tbody></table></div>`;
   }

@@ -1,10 +1,8 @@
 // What the views of the store share. Templates escape every value, so text from users is never markup.
 
 import { html } from "./vendor/lit-html.js";
+import { repeat } from "./vendor/directives/repeat.js";
 import { ago, classOf, count, duration, isTurn, plural } from "./format.js";
-
-const REFRESH_MS = 2_000;
-const SLOW_FACTOR = 10; // what takes long to load, such as a job with many large steps, is refreshed less often
 
 export const linkTo = (agent, job) => `#${new URLSearchParams(job === undefined ? { agent } : { agent, job })}`;
 export const listLink = (list, filters = {}) => `#${new URLSearchParams([["list", list], ...Object.entries(filters).filter(([, value]) => value)])}`;
@@ -19,6 +17,19 @@ export const empty = (text) => html`<p class="empty">${text}</p>`;
 export const problem = (text) => (text ? html`<p class="problem" role="alert">${text}</p>` : "");
 export const table = (name, headings, rows) => html`<div class="scroll"><table class=${name}>
   <thead><tr>${headings.map((heading) => html`<th>${heading}</th>`)}</tr></thead><tbody>${rows}</tbody></table></div>`;
+
+// Each item keeps its element, so what has the focus stays with it when others come and go.
+export function keyed(items, keyOf, template) {
+  const uses = new Map(); // `repeat` needs unique keys
+  const uniqueKeyOf = (item) => {
+    const key = keyOf(item);
+    uses.set(key, (uses.get(key) ?? 0) + 1);
+    return `${uses.get(key)} ${key}`;
+  };
+  return repeat(items, uniqueKeyOf, template);
+}
+
+export const rowsOf = (messages, row) => keyed(messages, ({ agent, kind, id }) => JSON.stringify([agent, kind, id]), row);
 
 export const tokensOf = ({ usage }) => (usage?.input_tokens || usage?.output_tokens ? `${count(usage.input_tokens)} in, ${count(usage.output_tokens)} out` : "");
 
@@ -59,48 +70,4 @@ export function notesOf(message) {
   notes.push(repetitionOf(message));
   if (!["succeeded", "waiting"].includes(message.state)) notes.push(message.last_error);
   return notes.filter(Boolean).join("; ");
-}
-
-// One of the server's documents, loaded again and again, one request at a time, until `stop`.
-export class Resource {
-  constructor(page, path, refreshMs = REFRESH_MS) {
-    Object.assign(this, { page, path, refreshMs, data: null, error: "", isStopped: false, wake: () => {} });
-    this.follow();
-  }
-
-  stop() {
-    this.isStopped = true;
-  }
-
-  refresh() {
-    this.isDue = true;
-    this.wake();
-  }
-
-  async follow() {
-    this.isDue = true;
-    while (!this.isStopped) {
-      const startedMs = performance.now();
-      if (this.isDue || !(document.hidden || this.page.isPaused)) {
-        this.isDue = false;
-        await this.load();
-        this.page.redraw();
-      }
-      if (this.isDue) continue; // an action has ended while the request was under way
-      await new Promise((resolve) => {
-        this.wake = resolve;
-        setTimeout(resolve, Math.max(this.refreshMs, SLOW_FACTOR * (performance.now() - startedMs)));
-      });
-    }
-  }
-
-  async load() {
-    try {
-      const response = await this.page.server.get(this.path);
-      if (response.ok) Object.assign(this, { data: await response.json(), error: "" });
-      else this.error = await response.text();
-    } catch {
-      this.error = "The dashboard has stopped.";
-    }
-  }
 }
