@@ -26,8 +26,10 @@ REVOKED_EVENT = "zmqagents.revoked_event"
 
 MAX_ID_CHARS = 256
 ID_PATTERN = r"^[^/\x00-\x1f\x7f]+$"
+SLASHED_ID_PATTERN = r"^[^/\x00-\x1f\x7f][^\x00-\x1f\x7f]*$"
 
 _ID = re.compile(ID_PATTERN)
+_SLASHED_ID = re.compile(SLASHED_ID_PATTERN)
 
 
 def user_key(user: User | str | int | UUID | None, key: str) -> str:
@@ -52,9 +54,12 @@ def user_key(user: User | str | int | UUID | None, key: str) -> str:
     return user_prefix(str(user)) + key
 
 
-def key_for(user_id: str | None, what: str, text: str) -> str:
+def key_for(user_id: str | None, what: str, text: str, *, with_slashes: bool = False) -> str:
     """Return the key that a client reaches under an id of its choice. Raises ProblemError if it can reach none."""
-    check_id(what, text)
+    if with_slashes:
+        check_slashed_id(what, text)
+    else:
+        check_id(what, text)
     if user_id is None and is_user_key(text):
         detail = (
             f"{what} starts as a user's keys do, with 32 hexadecimal digits and a dot, and this server has no login"
@@ -69,3 +74,22 @@ def check_id(what: str, text: str) -> str:
         detail = f"{what} must have 1 to {MAX_ID_CHARS} characters, without slashes and control characters"
         raise ProblemError("invalid-request", detail, field=what)
     return text
+
+
+def check_slashed_id(what: str, text: str) -> str:
+    """Return an id that a client has chosen, and that may contain slashes. Raises ProblemError."""
+    check_slashes(what, text)
+    if len(text) > MAX_ID_CHARS or not _SLASHED_ID.fullmatch(text):
+        detail = f"{what} must have 1 to {MAX_ID_CHARS} characters, without control characters"
+        raise ProblemError("invalid-request", detail, field=what)
+    return text
+
+
+def check_slashes(what: str, text: str) -> None:
+    """Raise ProblemError if a text with slashes, taken for a path, would lead out of its folder.
+
+    A proxy would apply another route's access rules to it, and an agent may name a file after its key.
+    """
+    if text.startswith("/") or ("/" in text and not {".", ".."}.isdisjoint(text.split("/"))):
+        detail = f"{what} must not start with a slash, nor have . or .. as a part between slashes"
+        raise ProblemError("invalid-request", detail, field=what)

@@ -5,11 +5,11 @@ from __future__ import annotations
 import re
 from collections.abc import Awaitable, Callable
 from string import ascii_letters, digits
-from urllib.parse import quote
+from urllib.parse import quote, unquote
 
 from starlette.requests import Request
 from starlette.responses import Response
-from starlette.routing import Route
+from starlette.routing import Match, Route
 from starlette.types import Receive, Scope, Send
 
 Handler = Callable[[Request], Awaitable[Response]]
@@ -40,9 +40,46 @@ class _Endpoint:
         await response(scope, receive, send)
 
 
+class _RouteWithSlashes(Route):
+    def matches(self, scope: Scope) -> tuple[Match, Scope]:
+        path = _path_with_escaped_slashes(scope)
+        if path is None:
+            return super().matches(scope)
+        match, child_scope = super().matches({**scope, "path": path, "root_path": ""})
+        if match is not Match.NONE:
+            parameters = child_scope["path_params"]
+            parameters.update({name: unquote(parameters[name]) for name in self.param_convertors})
+        return match, child_scope
+
+
 def route(path: str, **handlers: Handler) -> Route:
     """Return one route with a handler for each method, so that the Allow header of a 405 lists them all."""
     return Route(path, _Endpoint(handlers), methods=list(handlers))
+
+
+def route_with_slashes(path: str, **handlers: Handler) -> Route:
+    """Return a ``route`` whose parameters may contain slashes, which the URL has as ``%2F``."""
+    return _RouteWithSlashes(path, _Endpoint(handlers), methods=list(handlers))
+
+
+def _path_with_escaped_slashes(scope: Scope) -> str | None:
+    """Return the path below the mount point with its segments escaped, or None if no segment contains a slash.
+
+    The server has decoded ``path``, so only ``raw_path`` tells such a slash from a separator.
+    """
+    raw_path: bytes = scope.get("raw_path") or b""
+    if scope["type"] != "http" or b"%2f" not in raw_path.lower():
+        return None
+    # From the end, since the start is the mount point, which a proxy or a middleware may have changed.
+    rest = own_path(Request(scope))
+    segments = raw_path.partition(b"?")[0].removesuffix(b"/").split(b"/")
+    path = ""
+    for segment in map(unquote, reversed(segments)):
+        if not rest.endswith(f"/{segment}"):
+            break
+        rest = rest.removesuffix(f"/{segment}")
+        path = f"/{escaped(segment)}{path}"
+    return rest + path
 
 
 def own_path(request: Request) -> str:
