@@ -16,6 +16,20 @@ addEventListener("click", (event) => {
   if (event.detail > 1 && event.target.closest("button:not([data-repeats]), dialog [type=checkbox]")) ignore(event);
 }, { capture: true });
 
+// A touch screen may report a double tap as two first clicks. After a click on a button within an element with the
+// attribute `data-once`, another on the same spot is ignored, unless something was typed in between.
+const DOUBLE_TAP_PX = 32;
+let firstTap = null;
+
+addEventListener("click", (event) => {
+  if (!event.detail || !event.target.closest("button")) return; // a key's click has no spot
+  const isSoon = firstTap && event.timeStamp - firstTap.timeStamp < DOUBLE_CLICK_MS;
+  if (isSoon && Math.hypot(event.x - firstTap.x, event.y - firstTap.y) < DOUBLE_TAP_PX) ignore(event);
+  else firstTap = event.target.closest("[data-once]") ? event : null;
+}, { capture: true });
+
+addEventListener("input", () => (firstTap = null), { capture: true });
+
 addEventListener("keydown", (event) => {
   if (event.repeat && event.key === "Enter" && event.target.matches("button, input")) ignore(event);
 }, { capture: true });

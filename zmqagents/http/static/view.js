@@ -133,7 +133,7 @@ export const keyOf = event => (event.isComposing || event.keyCode === 229 ? null
 export function submitOnEnter(event) {
   if (keyOf(event) !== "Enter" || event.shiftKey || !event.target.matches("textarea")) return;
   event.preventDefault();
-  event.target.form.requestSubmit();
+  if (!event.repeat) event.target.form.requestSubmit();
 }
 
 /** Reports invalid input at its field, as the browser does for its own constraints. */
