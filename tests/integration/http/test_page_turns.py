@@ -220,7 +220,7 @@ async def test_earlier_message_is_replaced_but_no_turn_that_the_user_has_not_see
     await edit(page, "two", "2")
     await expect(note).to_contain_text("has changed meanwhile")
     await shows(page, "old", "one", "two", "pay", "four", "five")
-    await button(page, "Send").click()
+    await button(page, "Send").press("Enter")  # a click so soon would be half of a double tap
     await expect(note).to_contain_text("Tools have run")
     await button(page, "Send anyway").click()
     await shows(page, "old", "one", "2")
@@ -305,7 +305,7 @@ async def test_edit_that_is_refused_behind_an_unseen_turn_comes_back_as_a_draft(
     await expect(page.locator(".composer output")).to_contain_text("has changed meanwhile")
     await shows(page, "one", "slow", "1")
     await expect(button(page, "Retry")).to_have_count(0)
-    await button(page, "Send").click()
+    await button(page, "Send").press("Enter")
     await shows(page, "1")
 
 

@@ -1,31 +1,67 @@
 // A Core agent: a form for each of its messages. They are sent as jobs, which have steps and outlive a reload.
 
-import { follow, path, read, request, session } from "./api.js";
+import { follow, newId, path, read, request, session } from "./api.js";
+import { dataFields, losses } from "./composer.js";
+import { Draft } from "./draft.js";
 import { html } from "./lit-html.js";
 import { requestCard } from "./requests.js";
 import { fieldOf } from "./schema.js";
 import { Steps } from "./steps.js";
+import { forget, recall, remember } from "./storage.js";
 import { asLine, code, keyed, preview, redraw, redrawNextFrame, sentence, submitOnEnter } from "./view.js";
 
+const DEFAULT_KEY = "default";
 const SHOWN_JOBS = 10;
 const UNFINISHED = ["queued", "running", "waiting"];
 
 export class AgentPanel {
-  /** By name: {description, field, version}. Null until the schemas are known. */
+  /** By name: {description, form, draft}. Null until the schemas are known. */
   messages = null;
-  chosen = null;
-  key = "default";
   /** Newest first: {id, url, status, parts, steps}. */
   jobs = [];
   note = "";
   isSending = false;
 
+  /** What the form has for the key and for the message type. Either may be empty. */
+  #entered;
+  #moved;
+  /** Why the key can't be used. */
+  #keyProblem = "";
   #stream = null;
   #listings = 0;
 
-  constructor(name) {
+  /** `moved` is called when the `address` has changed. */
+  constructor(name, { key, message }, moved) {
     this.name = name;
+    this.#entered = { key: key ?? DEFAULT_KEY, message };
+    this.#moved = moved;
     this.refresh();
+  }
+
+  get key() {
+    return this.#entered.key || DEFAULT_KEY;
+  }
+
+  /** The message type. An edit may have removed the one that was chosen. */
+  get chosen() {
+    const { message } = this.#entered;
+    return this.messages.has(message) ? message : this.messages.keys().next().value;
+  }
+
+  /** The parameters of the page's address. */
+  get address() {
+    const { message } = this.#entered;
+    return { agent: this.name, ...(this.key !== DEFAULT_KEY && { key: this.key }), ...(message && { message }) };
+  }
+
+  /** A browser resolves these in a URL, however they are escaped. */
+  get #isKeyRelative() {
+    return this.key === "." || this.key === "..";
+  }
+
+  /** Where the latest message or signal is stored, as {id, content}, until the server is known to have it. */
+  get #unconfirmedKey() {
+    return `${path("agents", this.name, this.key)} unconfirmed`;
   }
 
   get agent() {
@@ -46,26 +82,31 @@ export class AgentPanel {
     const api = await read(path("openapi.json"));
     if (!api) return;
     const prefix = `/agents/${encodeURIComponent(this.name)}/{key}/calls/`;
+    const earlier = this.messages;
     this.messages = new Map();
     for (const [route, { post }] of Object.entries(api.paths)) {
       if (!route.startsWith(prefix)) continue;
       const { schema } = post.requestBody.content["application/json"];
-      const message = { description: post.description ?? post.summary, field: fieldOf(schema, api) };
-      // The form keeps its input through a reload, unless the edit has changed the schemas that it refers to.
+      const name = decodeURIComponent(route.slice(prefix.length));
+      // The fields are drawn again only if an edit has changed the schemas that they refer to.
       const used = Object.entries(api.components.schemas).filter(([id]) => id.startsWith(post.operationId));
-      this.messages.set(decodeURIComponent(route.slice(prefix.length)), { ...message, version: JSON.stringify(used) });
+      this.messages.set(name, {
+        description: post.description ?? post.summary,
+        form: { ...fieldOf(schema, api), version: JSON.stringify(used) },
+        draft: earlier?.get(name)?.draft ?? new Draft(`${path("agents", this.name, name)} draft`),
+      });
     }
-    if (!this.messages.has(this.chosen)) [this.chosen] = this.messages.keys();
     redraw();
     await this.#list();
   }
 
   async #list() {
     const number = ++this.#listings;
+    if (this.#isKeyRelative) return;
     const base = path("agents", this.name, this.key, "jobs");
     const { agent } = this;
-    const listed = await read(`${base}?limit=${SHOWN_JOBS}`);
-    const jobs = await Promise.all((listed?.jobs ?? []).map(async status => {
+    const { ok, body } = await request(`${base}?limit=${SHOWN_JOBS}`);
+    const jobs = await Promise.all((ok ? body.jobs : []).map(async status => {
       const url = `${base}/${encodeURIComponent(status.id)}`;
       const job = this.jobs.find(known => known.url === url) ?? { url, parts: [], steps: new Steps(agent, status.id) };
       const isCurrent = job.status?.updated === status.updated && !UNFINISHED.includes(status.state);
@@ -75,10 +116,21 @@ export class AgentPanel {
       }
       return job;
     }));
-    if (!listed || number !== this.#listings) return;
-    this.jobs = jobs.filter(job => job.status);
-    this.#follow(this.jobs[0]);
+    if (number !== this.#listings) return;
+    this.#keyProblem = body.field === "key" ? sentence(body.detail) : "";
+    if (ok) this.#show(jobs.filter(job => job.status));
     redraw();
+  }
+
+  #show(jobs) {
+    this.jobs = jobs;
+    this.#follow(jobs[0]);
+    const stored = this.#unconfirmedKey;
+    const unconfirmed = recall(stored);
+    if (jobs.some(job => job.status.id === unconfirmed?.id)) {
+      forget(key => key === stored); // only its response was lost
+      this.note = "";
+    }
   }
 
   /** Only the newest job streams: a browser has six connections to a server. */
@@ -100,27 +152,49 @@ export class AgentPanel {
     this.#stream = { job, events };
   }
 
-  async #act(url, options) {
+  /** Sends a message or a signal. After a lost response, the same one has the same id, so that it counts once. */
+  async #post(url, body, headers) {
+    const stored = this.#unconfirmedKey;
+    const content = JSON.stringify([url, body]);
+    const unconfirmed = recall(stored);
+    const id = unconfirmed?.content === content ? unconfirmed.id : newId();
+    remember(stored, { id, content });
     this.isSending = true;
+    this.note = "";
     redraw();
-    const { ok, body } = await request(url, options);
+    const response = await request(url, { method: "POST", body, headers: { ...headers, "Idempotency-Key": id } });
+    const isUnconfirmed = () => recall(stored)?.id === id;
+    if (response.status === 0 || response.status >= 500) {
+      await this.#list(); // it may have arrived, and then its job confirms it
+      if (isUnconfirmed()) this.note = `${sentence(response.body.detail)} If you send it again, it counts only once.`;
+    } else {
+      if (isUnconfirmed()) forget(key => key === stored);
+      this.#report(response);
+    }
     this.isSending = false;
+    redraw();
+  }
+
+  #report({ ok, body }) {
     this.note = ok ? "" : sentence(body.detail);
     redraw();
-    await this.#list();
+    this.#list();
+  }
+
+  async #stop(url) {
+    this.#report(await request(url, { method: "DELETE" }));
   }
 
   #send(event) {
     event.preventDefault();
-    if (this.isSending) return; // Enter submits the form even if its button is disabled
+    if (this.isSending || this.#isKeyRelative) return; // Enter submits the form even if its button is disabled
     let body;
     try {
-      body = this.messages.get(this.chosen).field.read(event.target);
+      body = this.messages.get(this.chosen).form.read(event.target);
     } catch {
       return; // the field shows why
     }
-    const url = path("agents", this.name, this.key, "calls", this.chosen);
-    this.#act(url, { method: "POST", body, headers: { Prefer: "respond-async" } });
+    this.#post(path("agents", this.name, this.key, "calls", this.chosen), body, { Prefer: "respond-async" });
   }
 
   view(inbox) {
@@ -136,23 +210,32 @@ export class AgentPanel {
     const message = this.messages.get(this.chosen);
     if (!message) return html`<p class="empty"><b>${this.name}</b> handles no call whose message has a JSON Schema.</p>`;
     const choose = event => {
-      this.chosen = event.target.value;
-      redraw();
+      this.#entered.message = event.target.value;
+      this.#moved();
     };
-    const address = event => {
-      this.key = event.target.value || "default";
+    const rekey = event => {
+      this.#entered.key = event.target.value;
+      this.note = this.#keyProblem = "";
+      this.#show([]);
+      this.#moved();
       this.#list();
     };
+    const problem = this.#isKeyRelative ? `A browser can't put the key "${this.key}" in a URL.` : this.#keyProblem;
     return html`<form class="call" @submit=${event => this.#send(event)} @keydown=${submitOnEnter}>
       <div class="row">
         <label><span>Message type</span><select @change=${choose}>
           ${[...this.messages.keys()].map(name => html`<option .selected=${name === this.chosen}>${name}</option>`)}
         </select></label>
-        <label><span>Agent key</span><input .value=${this.key} @change=${address}></label>
+        <label><span>Agent key</span><input .value=${this.#entered.key} placeholder=${DEFAULT_KEY}
+          autocapitalize="off" spellcheck="false" @input=${rekey}></label>
       </div>
       <small>${message.description}</small>
-      ${keyed(`${this.name} ${this.chosen} ${message.version}`, message.field.view({}))}
-      <div class="row"><output>${this.note}</output><button class="primary" ?disabled=${this.isSending}>Send</button></div>
+      ${losses(message.draft)}
+      ${dataFields(message.draft, message.form)}
+      <div class="row">
+        <output>${problem || this.note}</output>
+        <button class="primary" data-once ?disabled=${this.isSending || Boolean(problem)}>Send</button>
+      </div>
     </form>`;
   }
 
@@ -164,12 +247,12 @@ export class AgentPanel {
       ${parts.map(part => html`<small class="custom">${asLine(part)}</small>`)}
       ${status.state === "succeeded" ? code(status.response) : null}
       ${status.state === "failed" ? steps.failure(status.error.detail) : null}
-      ${signals.map(name => requestCard(`${url} ${name}`, { kind: "signal", text: name }, body =>
-        this.#act(`${url}/signals/${encodeURIComponent(name)}`, { method: "POST", body })))}
+      <div class="keyed" data-once>${signals.map(name => requestCard(`${url} ${name}`, { kind: "signal", text: name }, body =>
+        this.#post(`${url}/signals/${encodeURIComponent(name)}`, body)))}</div>
       ${inbox.viewOf(asked => asked.agent === this.agent && asked.job === status.id)}
       <footer>
         <span class=${isUnfinished ? "working" : ""}>${status.state}</span>${steps.button()}
-        ${isUnfinished ? html`<button class="quiet" @click=${() => this.#act(url, { method: "DELETE" })}>Stop</button>` : null}
+        ${isUnfinished ? html`<button class="quiet" data-once @click=${() => this.#stop(url)}>Stop</button>` : null}
       </footer>
       ${steps.warnings()}${steps.timeline()}
     </article>`;

@@ -26,6 +26,7 @@ export function composer(chat) {
   return html`<form class="composer column" @submit=${event => send(chat, event)} @keydown=${pressed}
     @paste=${received} @drop=${received} @dragover=${event => event.preventDefault()}>
     ${chat.asksToKeep ? keepOrDiscard(chat) : null}
+    ${losses(draft)}
     <div class="row">
       <output>${status(chat)}</output>
       ${chat.refused ? html`<button type="button" class="quiet" @click=${() => force(chat)}>
@@ -39,8 +40,8 @@ export function composer(chat) {
         ${form ? null : html`<label class="option">Attach files<input type="file" multiple @change=${chosen}></label>`}
         <button type="button" class="option" aria-pressed=${draft.hasJson}
           @click=${() => draft.change({ hasJson: !draft.hasJson })}>${form ? "As JSON" : "Add data"}</button>
-        <button type="button" ?hidden=${!canStop} @click=${() => chat.stop()}>${chat.active ? "Stop" : "Dismiss"}</button>
-        <button class="primary" ?disabled=${!chat.canSend}>Send</button>
+        <button type="button" data-once ?hidden=${!canStop} @click=${() => chat.stop()}>${chat.active ? "Stop" : "Dismiss"}</button>
+        <button class="primary" data-once ?disabled=${!chat.canSend || draft.isRestoring}>Send</button>
       </div>
     </div>
   </form>`;
@@ -57,6 +58,16 @@ function keepOrDiscard(chat) {
       ${canKeep ? html`<button type="button" class="primary" @click=${choose(true)}>Keep and send</button>` : null}
       <button type="button" @click=${choose(false)}>Discard and send</button>
     </div>
+  </div>`;
+}
+
+/** What a reload has taken from the draft. */
+export function losses(draft) {
+  const lost = [...(draft.isTextLost ? ["what you had typed"] : []), ...draft.lostFiles];
+  if (!lost.length) return null;
+  return html`<div class="warning losses" role="alert">
+    <p>The browser could not keep ${new Intl.ListFormat("en").format(lost)} in this draft.</p>
+    <button type="button" class="quiet" @click=${() => draft.change({ lostFiles: [], isTextLost: false })}>OK</button>
   </div>`;
 }
 
@@ -77,7 +88,7 @@ function jsonField(draft) {
 }
 
 /** Drawn only once, since setting the value of a number that is half typed would erase it. */
-function dataFields(draft, form) {
+export function dataFields(draft, form) {
   const typed = ({ target }) => draft.change({ fields: { ...draft.fields, [target.name]: target.value } });
   const key = `${draft.version} ${form.version}`;
   return memo(key, [], () => html`<div class="fields" @input=${typed}>${form.view(draft.fields)}</div>`);
@@ -95,6 +106,7 @@ function force(chat) {
 }
 
 function submit(chat, element, options) {
+  if (chat.draft.isRestoring) return; // Enter submits the form even if its button is disabled
   let data;
   try {
     data = dataOf(chat, element);
@@ -138,7 +150,8 @@ async function attach(chat, files) {
     const content = reader.result.split(";base64,")[1] ?? "";
     // On Windows, a browser may give a CSV the media type of Excel, which a model's client doesn't take for text.
     const type = /\.csv$/i.test(file.name) ? "text/csv" : file.type || "application/octet-stream";
-    draft.change({ files: [...draft.files, { media_type: type, content, name: file.name }] });
+    const lostFiles = draft.lostFiles.filter(name => name !== file.name);
+    draft.change({ files: [...draft.files, { media_type: type, content, name: file.name }], lostFiles });
   }
   redraw();
 }

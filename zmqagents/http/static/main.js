@@ -1,5 +1,5 @@
 // The page's frame: what is served, the list of conversations, and the state of the worker.
-// The address says what is shown: #chat=NAME&id=ID, #agent=TYPE, or #approval=ID.
+// The address says what is shown: #chat=NAME&id=ID, #agent=TYPE&key=KEY&message=TYPE, or #approval=ID.
 
 import { AgentPanel } from "./agent.js";
 import { RETRY_MS, newId, path, read, request, session } from "./api.js";
@@ -14,6 +14,7 @@ const MAX_LISTED = 1000;
 const LIST_EVERY = 3; // ticks
 const LIST_EVERY_IF_WATCHED = 30; // then only for the other conversations
 const MAX_TITLE_CHARS = 200;
+const PHONE = "(max-width: 720px)"; // as in style.css
 const PHASES = { starting: "Reloading", ready: "Running", failed: "Failed", offline: "Disconnected" };
 
 let shown = null;
@@ -35,18 +36,41 @@ function navigate() {
   const [kind, names] = isAgent ? ["agent", agents] : ["chat", conversations];
   const name = inbox.linked ? undefined : names.find(offered => offered === asked.get(kind)) ?? names[0];
   const id = isAgent ? undefined : (asked.get(kind) === name && asked.get("id")) || newId();
-  if (shown && shown.name === name && shown.id === id) return;
+  const isShown = isAgent ? shown?.address && link(shown.address) === location.hash : shown?.id === id;
+  if (isShown && shown.name === name) return;
   if (shown?.name !== name) listing = { conversations: [], next: null };
   shown?.close();
   shown = renamed = null;
   isMenuOpen = false;
   if (name !== undefined) {
-    history.replaceState(null, "", link(isAgent ? { agent: name } : { chat: name, id }));
-    shown = isAgent ? new AgentPanel(name) : new Conversation(name, id, list);
+    const entered = asked.get("agent") === name ? Object.fromEntries(asked) : {};
+    shown = isAgent ? new AgentPanel(name, entered, () => setAddress(shown.address)) : new Conversation(name, id, list);
+    setAddress(isAgent ? shown.address : { chat: name, id });
     list();
   }
   redraw();
   queueMicrotask(focusComposer);
+}
+
+function setAddress(parameters) {
+  redraw();
+  history.replaceState(null, "", link(parameters));
+}
+
+function setMenuOpen(isOpen) {
+  isMenuOpen = isOpen;
+  redraw();
+}
+
+/** The Menu button has its own handler, and the rest of the menu has things to do in it, such as renaming. */
+function closeMenuOnClick({ target }) {
+  if (isMenuOpen && (target.closest("nav a, nav .new") || !target.closest("nav, .menu"))) setMenuOpen(false);
+}
+
+function closeMenuOnEscape(event) {
+  if (!isMenuOpen || keyOf(event) !== "Escape" || event.target.closest("nav form")) return;
+  setMenuOpen(false);
+  document.querySelector(".menu").focus();
 }
 
 const startConversation = name => (location.hash = link({ chat: name, id: newId() }));
@@ -123,20 +147,17 @@ function page() {
   const { dev } = session.site;
   const phase = isOnline ? dev?.phase : "offline";
   const canDelete = shown instanceof Conversation && (shown.turns.length > 0 || shown.active || shown.loadError);
-  const toggleMenu = () => {
-    isMenuOpen = !isMenuOpen;
-    redraw();
-  };
   return html`
     <header class="top">
-      <button class="menu" aria-expanded=${isMenuOpen} @click=${toggleMenu}>Menu</button>
+      <button class="menu" aria-expanded=${isMenuOpen} @click=${() => setMenuOpen(!isMenuOpen)}>Menu</button>
       <h1><span>${session.site.title}</span>${shown ? html`<span>${shown.name}</span>` : null}</h1>
       ${canDelete ? iconButton("trash", "Delete conversation", () => deleteConversation(shown)) : null}
       ${dev ? html`<span class="phase ${phase}" role="status">${PHASES[phase]}</span>
         <a href=${dev.dashboard} target="_blank">Dashboard</a>` : null}
     </header>
     ${navigation()}
-    <main>
+    <div class="backdrop" ?hidden=${!isMenuOpen}></div>
+    <main ?inert=${isMenuOpen}>
       ${phase === "failed" ? html`<div class="failure banner" role="alert">
         <b>The application is not running. Saving a file starts it again.</b>${code(dev.error)}
       </div>` : null}
@@ -152,6 +173,10 @@ function navigation() {
   const isChat = shown instanceof Conversation;
   const entry = (parameters, isCurrent, content) =>
     html`<a href=${link(parameters)} aria-current=${isCurrent ? "page" : "false"}>${content}</a>`;
+  const agentEntry = name => {
+    const isCurrent = !isChat && shown?.name === name;
+    return entry(isCurrent ? shown.address : { agent: name }, isCurrent, html`<span>${name}</span><small>Core</small>`);
+  };
   const row = ({ id, title, updated }) => html`<div class="listed">
     ${entry({ chat: shown.name, id }, id === shown.id, html`<span>${title || id}</span><small>${when(updated)}</small>`)}
     ${iconButton("edit", `Rename ${title || id}`, () => setRenamed(id))}
@@ -163,9 +188,9 @@ function navigation() {
   return html`<nav class=${isMenuOpen ? "open" : ""}>
     <h2>Agents</h2>
     ${conversations.map(name => entry({ chat: name }, isChat && shown.name === name, html`<span>${name}</span>`))}
-    ${agents.map(name => entry({ agent: name }, !isChat && shown?.name === name, html`<span>${name}</span><small>Core</small>`))}
+    ${agents.map(agentEntry)}
     ${isChat ? html`<h2>Conversations</h2>
-      <button @click=${() => startConversation(shown.name)}>New conversation</button>
+      <button class="new" @click=${() => startConversation(shown.name)}>New conversation</button>
       ${listing.conversations.map(one => (one.id === renamed ? titleForm(shown.name, one) : row(one)))}
       ${listing.next && listed < MAX_LISTED ? html`<button class="quiet" @click=${more}>Show older ones</button>` : null}` : null}
   </nav>`;
@@ -194,5 +219,9 @@ function signIn() {
 }
 
 addEventListener("hashchange", () => session.site && navigate());
+// While capturing, since a redraw may remove the target. On the body, since iOS reports no tap on plain text to the window.
+document.body.addEventListener("click", closeMenuOnClick, { capture: true });
+addEventListener("keydown", closeMenuOnEscape, { capture: true });
+matchMedia(PHONE).addEventListener("change", () => setMenuOpen(false));
 mount(page);
 poll(0);
