@@ -201,7 +201,8 @@ async def _add(
 
 def summary_of(message: DurableMessage) -> MessageSummary:
     """Convert a message's header to its report."""
-    due = None if message.due_ms == NEVER_MS else iso_time(message.due_ms)
+    due_ms = message.shown_due_ms
+    due = None if due_ms == NEVER_MS else iso_time(due_ms)
     waits = list(map(describe_wait, message.waits))
     if message.is_blocked:
         waits = ["code that matches, or an operator" if message.is_stopped else "a host that can handle it"]

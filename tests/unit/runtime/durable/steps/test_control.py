@@ -283,16 +283,17 @@ async def test_parent_is_suspended_until_its_child_wakes_it(caller, monkeypatch)
 
 
 @pytest.mark.parametrize("count", [1, 20])
-async def test_job_that_waits_for_strangers_checks_them_without_running(host, monkeypatch, count):
+async def test_job_that_waits_for_strangers_checks_them_without_running(host, data, monkeypatch, count):
     async def watcher(agent):
         return await asyncio.gather(*(wait_for_job(agent.runtime.job(HELPER, str(n))) for n in range(count)))
 
     monkeypatch.setattr(t, "MIN_RECHECK_MS", 20)
     others = [await host.submit(script(child), HELPER, job_id=str(n)) for n in range(count)]
     job = await host.submit(script(watcher), ACTOR)
-    due_times = {(await reach(job, "waiting")).due}
+    await reach(job, "waiting")
+    due_times = set()
     while len(due_times) < 4:
-        due_times.add((await reach(job, "waiting")).due)
+        due_times.add(data.records[job._record_key].due_ms)
         await asyncio.sleep(0.01)
     assert calls["watcher"] == 1
     for other in others:
