@@ -245,7 +245,8 @@ def _type(summary: TypeSummary) -> tuple[str, ...]:
 
 def _call(call: HandlerSummary, label: str) -> tuple[str, ...]:
     error = call.run.error.partition(":")[0]
-    status = "cancelled" if error == CANCELLED else error or ("ok" if call.run.number else "running")
+    ending = "cancelled" if error == CANCELLED else error or call.run.interruption or "ok"
+    status = ending if call.run.number else "running"
     return call.run.agent, call.run.message, label, _time(call.run.taken_s), status
 
 

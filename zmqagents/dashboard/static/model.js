@@ -20,6 +20,8 @@ const CALLER_ERRORS = new Set(["CallTimeoutError", "PeerLost", "UndeliverableExc
 const CANCELLED = "CancelledError"; // as when a reader leaves a stream: not a failure
 
 const isFailure = (error) => Boolean(error) && error.split(":", 1)[0] !== CANCELLED;
+const classOf = (error) => (isFailure(error) ? error.split(":", 1)[0] : "cancelled");
+const statusOf = (run) => (run.error ? classOf(run.error) : (run.interruption ?? (run.number ? "ok" : "running")));
 const keyOf = (row) => `${row.kind}|${row.sender ?? ""}|${row.to}|${row.message}|${row.error ?? ""}`;
 
 const add = (counts, name, count) => counts.set(name, (counts.get(name) ?? 0) + count);
@@ -70,7 +72,7 @@ class Process {
       this.lastRows = { handled: this.handled, called: this.called };
     }
     const offset = atMs - now.now_ms; // clocks differ between machines
-    const placed = (run) => ({ ...run, failed: isFailure(run.error), process: this.name, node: this.node, from: run.began_ms + offset, seconds: run.taken_s });
+    const placed = (run) => ({ ...run, failed: isFailure(run.error), status: statusOf(run), process: this.name, node: this.node, from: run.began_ms + offset, seconds: run.taken_s });
     this.running = (now.runs?.running ?? []).map(placed);
     return (now.runs?.ended ?? []).map(placed);
   }

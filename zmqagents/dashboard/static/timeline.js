@@ -47,7 +47,7 @@ export class Timeline {
   tooltip(bar) {
     if (!bar) return "";
     const { run } = bar;
-    return `${run.agent} on ${run.process}: ${run.message}, ${duration(run.seconds)}${run.error ? `\n${run.error}` : ""}`;
+    return `${run.agent} on ${run.process}: ${run.message}, ${duration(run.seconds)}\n${run.failed ? run.error : run.status}`;
   }
 
   draw(cluster) {

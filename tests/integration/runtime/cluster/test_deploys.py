@@ -199,6 +199,7 @@ class TestStateVersion:
         await eventually(lambda: not node_of(caller).unfinished_events)
 
         assert await send(caller, "last", agent) == ["Second", {"items": ["tea", "a", "b", "last"]}]
+        assert [row.error for row in (await old.stats()).handled if row.error] == []
 
     async def test_rollback_raises_until_a_host_can_load_the_state(self, cluster, state):
         caller, second = await cluster.host(), await start(cluster, Second, state)
