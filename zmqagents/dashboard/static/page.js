@@ -264,7 +264,7 @@ export class Page {
     const chosen = this.shown;
     return html`<div class="scroll"><table class="calls"><thead><tr><th>Agent</th><th>message</th><th>sender</th><th>process</th><th class="n">time</th><th>status</th></tr></thead><tbody>${keyed(all, (run) => `${run.node} ${run.agent} ${run.began_ms}`, (run) => html`
       <tr class=${run === chosen ? "chosen" : ""} @click=${() => this.choose(run)} title=${run.error ?? ""}><td><i class="dot" style="background:${colourOf(typeOf(run.agent))}"></i>${agentLink(run.agent)}</td><td>${run.message}</td>
-        <td><small>${run.sender || "client"}</small></td><td class="process" title=${run.process}><small>${this.cluster.label(run.process)}</small></td><td class="n">${duration(run.seconds)}</td><td class=${run.failed ? "hot" : "calm"}>${run.failed ? run.error.split(":", 1)[0] : run.error ? "cancelled" : run.number ? "ok" : "running"}</td></tr>`)}</tbody></table></div>`;
+        <td><small>${run.sender || "client"}</small></td><td class="process" title=${run.process}><small>${this.cluster.label(run.process)}</small></td><td class="n">${duration(run.seconds)}</td><td class=${run.failed ? "hot" : "calm"}>${run.status}</td></tr>`)}</tbody></table></div>`;
   }
 
   get shown() {
