@@ -316,7 +316,6 @@ async def test_dashboard_finds_a_turn_by_its_words_and_shows_its_steps(reader):
     await expect(reader.button("Regenerate")).to_be_visible()
     await page.goto(await page.get_by_role("link", name="Dashboard").evaluate("link => link.href") + "#list=runs")
     await page.get_by_label("Contains").fill(words.upper())
-    await reader.button("Filter").click()
     await expect(page.locator(".runs tbody tr")).to_have_text([re.compile(r"succeeded\s*[\d.]+ m?s\s*100 in, \d+ out")])
     await page.get_by_role("link", name=words).click()
     await expect(page.locator(".tree .step b")).to_have_text(["model", "tool reserve", "model #2"])
