@@ -54,6 +54,7 @@ class Served:
     def __init__(self, page):
         self.page = page
         self.jobs = []
+        self.hosts = []
         self.page_size = 50
         self.hanging = set()
         self.held = []
@@ -110,7 +111,7 @@ class Served:
 
     def inspect(self, query):
         stored = StoredReport(messages=self.jobs)
-        return {"agent": query["agent"], "location": "somewhere", "hosts": [], "stored": stored}
+        return {"agent": query["agent"], "location": "somewhere", "hosts": self.hosts, "stored": stored}
 
     def requests(self, jobs):
         return [
@@ -175,6 +176,13 @@ async def test_stream_that_falls_silent_is_called_stale_and_opened_again(served)
     assert await page.evaluate("stream.isFirst") is None
     await served.send()
     await expect(page.locator(".live")).to_have_text("live")
+
+
+async def test_agent_of_a_silent_host_is_not_called_idle(served):
+    served.hosts = [{"process": "worker-1", "live": None}]
+    await served.open("agent=shop/1")
+    await expect(served.page.get_by_text("Can't tell: a host did not respond.")).to_have_count(2)
+    await expect(served.page.locator("main")).not_to_contain_text("0 handlers")
 
 
 # -- focus and pointer ---------------------------------------------------------------------------------------------
