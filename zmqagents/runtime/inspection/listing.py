@@ -50,8 +50,10 @@ from zmqagents.runtime.schema import (
     OWNED,
     REMINDER_ROWS,
     TURN_INBOXES,
+    RecordKind,
     blocked_queue_of,
     queue_of,
+    reminder_row_of,
 )
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import MAX_NUMBER, RecordStore, StoredRecord
@@ -206,7 +208,7 @@ def _matches(request: ListRequest, step: _Scanned) -> bool:
     ):
         return False
     wanted = request.text.casefold()
-    return item.agent.startswith(request.agent) and any(wanted in text.casefold() for text in texts if text)
+    return request.selects(item) and any(wanted in text.casefold() for text in texts if text)
 
 
 def _is_listed(request: ListRequest, message: DurableMessage) -> bool:
@@ -225,7 +227,7 @@ async def _scan(store: GroupCommit, request: ListRequest) -> _Scan:
     is_among_agents = not after or after.part == "agents"
     if request.agent and request.subject != "approvals" and store.has_records and is_among_agents:
         # A search for one user must not have to read through the jobs of all others.
-        messages = await _all_if_few(store, [request.agent])
+        messages = await _all_if_few(store, [_key_prefix(MESSAGE, request)])
         if messages is not None:
             for step in _newest_first(messages, after):
                 yield step
@@ -271,10 +273,14 @@ def _scan_part(store: GroupCommit, request: ListRequest, part: str, after: Curso
     if part in ("due", "later"):
         return _pending(store, request, after or Cursor(part, split_ms=split_ms))
     if part == "rows":
-        return _reminder_rows(store, request.agent, after_key)
+        return _reminder_rows(store, request, after_key)
     if part == "states":
-        return _owners_requests(store, request.agent, after_key)
-    return _approvers_requests(store, part, request.agent, after_key)
+        return _owners_requests(store, request, after_key)
+    return _approvers_requests(store, part, request, after_key)
+
+
+def _key_prefix(kind: RecordKind, request: ListRequest) -> str:
+    return kind.of(request.agent) if request.is_exact else kind.of_agents(request.agent)
 
 
 # -- the messages of a few agents ----------------------------------------------------------------------------------
@@ -286,7 +292,8 @@ async def _scan_for_user(store: GroupCommit, request: ListRequest) -> _Scan:
         return
     prefix = user_prefix(request.user)
     after = request.after
-    own = await _all_if_few(store, [f"{name}/{prefix}" async for name in stored.agent_types(store, request.agent)])
+    agent_types = stored.agent_types(store, request.agent)
+    own = await _all_if_few(store, [MESSAGE.of_agents(f"{name}/{prefix}") async for name in agent_types])
     if own is not None and (after is None or after.part == _OWN):
         for step in _newest_first(own, after, _OWN):
             yield step
@@ -298,10 +305,10 @@ async def _scan_for_user(store: GroupCommit, request: ListRequest) -> _Scan:
             yield step if is_candidate else step._replace(item=None)
 
 
-async def _all_if_few(store: RecordStore, prefixes: list[str]) -> list[DurableMessage] | None:
+async def _all_if_few(store: RecordStore, key_prefixes: list[str]) -> list[DurableMessage] | None:
     messages: list[DurableMessage] = []
-    for prefix in prefixes:
-        async with aclosing(MessageStore(store).with_prefix(MESSAGE.of_agents(prefix))) as pages:  # type: ignore[type-var]  # an async generator
+    for prefix in key_prefixes:
+        async with aclosing(MessageStore(store).with_prefix(prefix)) as pages:  # type: ignore[type-var]  # an async generator
             async for page in pages:
                 messages += page
                 if len(messages) > BUDGET:
@@ -392,18 +399,19 @@ async def _finished(store: GroupCommit, queues: list[str], after: Cursor | None)
 # -- reminders as rows, and requests -------------------------------------------------------------------------------
 
 
-async def _reminder_rows(store: GroupCommit, prefix: str, after: str) -> _Scan:
-    async for rows in by_prefix(store.rows, REMINDER_ROWS + prefix, LARGE_PAGE, after=after):
+async def _reminder_rows(store: GroupCommit, request: ListRequest, after: str) -> _Scan:
+    prefix = reminder_row_of(request.agent, "") if request.is_exact else REMINDER_ROWS + request.agent
+    async for rows in by_prefix(store.rows, prefix, LARGE_PAGE, after=after):
         for row in rows:
             yield _Scanned(Cursor("rows", key=row.key), reminder_rows.reminder_in(row), _cost_of(row.value))
 
 
-async def _approvers_requests(store: GroupCommit, part: str, prefix: str, after: str) -> _Scan:
+async def _approvers_requests(store: GroupCommit, part: str, listed: ListRequest, after: str) -> _Scan:
     """Scan the open requests for approvers, in the kind of record whose prefix is ``part``.
 
     Decided requests stay among those records for a week.
     """
-    start = next(kind for kind in APPROVALS if kind.prefix == part).of_agents(prefix)
+    start = _key_prefix(next(kind for kind in APPROVALS if kind.prefix == part), listed)
 
     async def scanned(record: StoredRecord) -> _Scanned:
         cursor = Cursor(part, key=record.key)
@@ -420,9 +428,11 @@ async def _approvers_requests(store: GroupCommit, part: str, prefix: str, after:
             yield step
 
 
-async def _owners_requests(store: GroupCommit, prefix: str, after: str) -> _Scan:
+async def _owners_requests(store: GroupCommit, listed: ListRequest, after: str) -> _Scan:
     """Scan states for the requests that wait for a conversation's owner, which are stored nowhere else."""
-    async for key, state in values_by_prefix(store, prefix, LARGE_PAGE, after=after):
+    async for key, state in values_by_prefix(store, listed.agent, LARGE_PAGE, after=after):
+        if listed.is_exact and key != listed.agent:  # its key sorts before all that begin with it
+            return
         for request in turns.owners_requests(key, state):
             yield _Scanned(None, request, cost=0)
         yield _Scanned(Cursor("states", key=key), None, _cost_of(state))

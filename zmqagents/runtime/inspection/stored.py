@@ -156,6 +156,7 @@ def request_summary_of(request: OpenRequest) -> RequestSummary:
     guard = approval.guard
     return RequestSummary(
         id=approval.id,
+        id_in_conversation=msgspec.UNSET if approval.kind == "signal" else approval.name,
         kind=approval.kind,
         text=request.content.text,
         tool=request.content.tool,
