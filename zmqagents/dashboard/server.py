@@ -34,6 +34,7 @@ from zmqagents.admin.inspection import ClusterInspector
 from zmqagents.admin.raw import DEFAULT
 from zmqagents.dashboard.actions import Action, PreviewRequest, StoreActions
 from zmqagents.dashboard.feed import SampleFeed
+from zmqagents.dashboard.search import search
 from zmqagents.errors import ConfigError, StoreError, ZmqAgentsError
 from zmqagents.runtime.api.reports import Disclosure, Inspection, ListRequest, RequestSummary
 
@@ -211,7 +212,7 @@ class Dashboard:
             msgspec.json.encode(wanted)  # a cursor may hold a lone surrogate
         except (ValueError, RecursionError, msgspec.ValidationError) as error:
             return PlainTextResponse(f"invalid listing: {error}\n", 400)
-        return await self._from_store(self.inspector.list_page(wanted))
+        return await self._from_store(search(self.inspector, wanted, self._displayed))
 
     async def _summary(self, _request: Request) -> Response:
         return await self._from_store(self.inspector.summary())
@@ -221,8 +222,6 @@ class Dashboard:
             found = await reading
         except (StoreError, ConfigError) as error:
             return PlainTextResponse(redacted(f"The store can't be read: {error}\n"), 503)
-        if found.listing is not None:
-            found.listing.requests = [*map(self._displayed, found.listing.requests)]
         return _json(found)
 
     def _displayed(self, request: RequestSummary) -> RequestSummary:
