@@ -105,7 +105,7 @@ class Served:
         after = json.loads(query["after"])
         start = 0 if after is None else int(after[0])
         end = start + self.page_size
-        shown = [one for one in found[start:end] if query.get("text", "") in one.id]
+        shown = [one for one in found[start:end] if query.get("text", query.get("id", "")) in one.id]
         following = Cursor(str(end)) if end < len(found) else None
         return Inspection(store="db", listing=Listing(shown, self.requests(shown), len(shown), next=following))
 

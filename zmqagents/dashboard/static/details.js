@@ -10,6 +10,7 @@ import { agentLink, badge, costCells, durationOf, empty, keyed, linkTo, listLink
 const PREVIEWED = 5;
 const KINDS = { job: "Jobs", reminder: "Reminders", event: "Stored events" };
 
+const exactly = (agent) => `"${agent}"`; // as a filter, which would otherwise take it for a prefix
 const omitted = (number) => (number > 0 ? empty(`and ${count(number)} more`) : "");
 const payload = (text) => (text === null ? empty(html`Hidden. <code>zmqagents dashboard --show-payloads</code> shows payloads.`) : html`<pre>${text}</pre>`);
 
@@ -37,7 +38,7 @@ function messages(view, kind) {
 
 // An agent's open requests. This view abridges them, so they are decided in the list.
 function requests(open) {
-  const link = (request) => html`<a href=${listLink("approvals", { prefix: request.agent, text: request.id })}>Show in full</a>`;
+  const link = (request) => html`<a href=${listLink("approvals", { prefix: exactly(request.agent), text: request.id })}>Show in full</a>`;
   return open?.length ? html`<section class="full"><h2>Open requests</h2>${requestCards(open, link)}</section>` : "";
 }
 
@@ -110,7 +111,7 @@ export class Details {
     const view = resource.data;
     const path = [[linkTo(type), type], ...(agent === type ? [] : [[linkTo(agent), agent]]), ...(job === null ? [] : [[linkTo(agent, job), job]])];
     return html`<nav aria-label="Breadcrumb">${path.map(([link, name], index) => (index === path.length - 1 ? html`<b>${name}</b>` : html`<a href=${link}>${name}</a> <small>›</small> `))}
-        ${job === null ? html`<a class="more" href=${listLink("runs", { prefix: agent === type ? `${type}/` : agent })}>all runs</a>` : ""}<output>${view?.location ?? (resource.error ? "Unknown." : "Loading…")}</output></nav>
+        ${job === null ? html`<a class="more" href=${listLink("runs", { prefix: agent === type ? `${type}/` : exactly(agent) })}>all runs</a>` : ""}<output>${view?.location ?? (resource.error ? "Unknown." : "Loading…")}</output></nav>
       ${problem(resource.problem || (view?.store_error && `Can't tell what is stored. The store can't be read: ${view.store_error}`))}<main class="details">${view ? this.sections(view) : ""}</main>`;
   }
 }

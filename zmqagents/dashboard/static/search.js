@@ -37,7 +37,7 @@ export class Search {
   }
 
   #open() {
-    const query = new URLSearchParams({ subject: "runs", text: this.start ?? this.text, limit: PAGE, after: JSON.stringify(this.#cursors.at(-1) ?? null) });
+    const query = new URLSearchParams({ subject: "runs", id: this.start ?? this.text, limit: PAGE, after: JSON.stringify(this.#cursors.at(-1) ?? null) });
     this.resource = new Resource(this.page, `list?${query}`, { onLoad: ({ listing }) => this.#read(listing) });
   }
 
