@@ -1,4 +1,4 @@
-"""A tool pays, and then fails its turn. Its approval can still be declined, and the model learns of it."""
+"""A tool pays, and then fails its turn. Its approval can still be withdrawn, and the model learns of it."""
 
 from contextlib import suppress
 
@@ -13,7 +13,7 @@ from tests.support.clusters import eventually, within
 from tests.support.timeouts import NEVER_S
 from tests.unit.runtime.durable.steps.test_users import ANN, decide, inbox
 from zmqagents import JobCancelledError, ReplaceRefusedError, Retry
-from zmqagents.conversations import Conversation, ask, host
+from zmqagents.conversations import Conversation, Decision, ask, host
 from zmqagents.conversations.admission import DECLINED_LATE
 from zmqagents.conversations.hosting.short_form import EDITED_NOTE, RAISED_CLOSING
 from zmqagents.runtime.durable.attempt.handler import AttemptHandler
@@ -221,9 +221,72 @@ async def test_decline_is_accepted_and_the_model_reads_of_the_earlier_attempt(ea
     assert (await desk.chat.history())[-2].decisions[request_id].reason == "Too late."
 
 
+async def answers_in(desk):
+    """Each answer in the history, and whether its turn is in doubt."""
+    return [(entry.answers, entry.in_doubt) for entry in await desk.chat.history() if entry.answers is not None]
+
+
+async def test_history_keeps_the_approval_and_records_no_decline(each_desk):
+    request_id = await each_desk.fail_under_approval()
+    await each_desk.say(answers={request_id: False})
+    assert await answers_in(each_desk) == [({request_id: True}, True), ({}, False)]
+    assert (await each_desk.chat.history())[-2].decisions == {request_id: Decision()}
+
+
+async def test_replacing_the_message_drops_the_failed_approval_with_its_exchange(desk):
+    await desk.say(answers={await desk.fail_under_approval(): False})
+    await desk.say("<m2>", replaces=(await desk.chat.history())[0].turn_id, force=True)
+    assert [entry.cancelled for entry in (await desk.chat.history())[::2]] == [True, True, True, False]
+    assert "<m1" not in desk.prompt
+
+
+async def test_failed_call_keeps_its_approval_although_a_decline_reuses_its_id(desk):
+    await desk.open()
+    [request] = (await desk.say("<m1 refund>", turn_id="m1")).requests
+    desk.log.add("bank raises")
+    with pytest.raises(Exception, match="the bank"):
+        await desk.chat.send(answers={request.id: True}, turn_id="a")
+    await desk.chat.send(answers={request.id: False}, turn_id="a")
+    assert [entry.turn_id for entry in (await desk.chat.history())[::2]] == ["m1", "a~failed", "a"]
+
+
+@pytest.mark.parametrize("ending", ["decline", "dismissal"])
+async def test_history_keeps_an_approval_whose_job_an_operator_has_cancelled_in_the_tool(desk, ending):
+    await desk.open()
+    [request] = (await desk.say("<m1 refund>")).requests
+    desk.log.add("bank hangs")
+    turn = await desk.chat.answer({request.id: True})
+    await eventually(lambda: desk.payments)
+    await (await turn.job()).cancel()
+    if ending == "decline":
+        await desk.say(answers={request.id: False})
+    else:
+        await desk.chat.dismiss()
+        await desk.say("<m2>")
+    assert ((await answers_in(desk))[0], desk.outcome()) == (({request.id: True}, True), (1, True))
+
+
 async def test_same_approval_runs_the_tool_again(each_desk):
-    await each_desk.say(answers={await each_desk.fail_under_approval(): True})
+    request_id = await each_desk.fail_under_approval()
+    await each_desk.say(answers={request_id: True})
     assert each_desk.outcome() == (2, False)
+    assert await answers_in(each_desk) == [({request_id: True}, True), ({request_id: True}, False)]
+
+
+async def test_retried_approval_is_one_turn(desk):
+    await desk.open()
+    [request] = (await desk.say("<m1 refund>")).requests
+    turn = await desk.fail(answers={request.id: True})
+    await turn.retry()
+    await within(turn.result())
+    assert await answers_in(desk) == [({request.id: True}, False)]
+
+
+async def test_dismissal_keeps_the_approval_in_the_history(each_desk):
+    request_id = await each_desk.fail_under_approval()
+    await each_desk.chat.dismiss()
+    assert await answers_in(each_desk) == [({request_id: True}, True)]
+    assert (await each_desk.chat.pending(), (await each_desk.chat.history())[-1].requests) == ([], ())
 
 
 @pytest.mark.parametrize("keep", [None, False])
@@ -282,6 +345,9 @@ async def test_approver_can_decline_after_a_failed_approval(desk):
     await decide(desk.runtime, *await inbox(desk.runtime), False)
     await within(_until_idle(desk.chat))
     assert desk.outcome() == (1, True)
+    approval, withdrawal = (await desk.chat.history())[2::2]
+    assert (list(approval.answers.values()), withdrawal.answers) == ([True], {})
+    assert [decision.user for entry in (approval, withdrawal) for decision in entry.decisions.values()] == ["bob"] * 2
 
 
 async def _until_idle(chat):

@@ -76,3 +76,7 @@ async def test_model_is_told_and_pays_once(worker, client, log, *, story, protoc
         for seen in (await door.page(), await door.reload()):
             assert facts_in(seen, "Answer-m2") == ["<m1", "<m2", "Answer-m2"]
             assert IN_DOUBT not in seen  # that is only for the model
+    history = (await client.get("/conversations/clerk/c")).json()["history"]
+    answers = [answer for entry in history for answer in (entry["answers"] or {}).values()]
+    assert answers == ([] if story is message else [True])
+    assert [entry["in_doubt"] for entry in history].count(True) == 2  # the two sides of one turn

@@ -2,6 +2,9 @@
 
 import pytest
 
+from zmqagents.conversations import TurnInput
+from zmqagents.conversations.history import begun_answers
+from zmqagents.conversations.history.stored_turns import entries_of
 from zmqagents.conversations.history.transcript import Transcript
 from zmqagents.conversations.replay.notes import TurnNotes
 from zmqagents.conversations.upgrades.records import with_approvals
@@ -13,6 +16,19 @@ NOTES_OF_0_3_0 = {"steps": {"pay/": 1}, "answers": {"ask 1": False}, "sent": []}
 def test_phase_with_approvers_of_0_13_0_is_taken_out_of_its_list():
     phase = {"turns": 1, "ids": {"public": "own"}, "key": "k", "asked": [{"id": "public", "approvers": "managers"}]}
     assert Transcript.of({"revision": 1, "waiting": [phase]}).stored()["waiting"] == phase
+
+
+def test_approval_whose_tool_has_raised_under_0_13_0_gets_a_turn_in_the_history():
+    requests = [{"id": "public", "kind": "approval"}]
+    asking = {"id": "m1", "finished": "2026-01-01T00:00:00Z", "response": {"requests": requests}, "bytes": 20}
+    phase = {"turns": 1, "ids": {"public": "own"}, "key": "k", "raised": {"public": {"order": 17}}}
+    transcript = Transcript.of({"revision": 1, "waiting": phase, "latest_turns": [asking]})
+    given, _ = entries_of(begun_answers.added_before(transcript, "no", TurnInput(answers={})).turns[-1])
+    assert (given.answers, given.decisions["public"].arguments, given.in_doubt) == (
+        {"public": True},
+        {"order": 17},
+        True,
+    )
 
 
 def test_turn_of_0_3_0_may_have_finished_tools_and_has_no_size():

@@ -25,7 +25,7 @@ from zmqagents.conversations.hosting import answering, failed_calls
 from zmqagents.conversations.hosting.base import Hosting, is_job
 from zmqagents.conversations.hosting.instance import AgentInstance
 from zmqagents.conversations.hosting.snapshot import ConversationSnapshot
-from zmqagents.conversations.hosting.taker import TurnFlags, stored_turn
+from zmqagents.conversations.hosting.taker import TurnFlags, stored_turn, with_begun_answer
 from zmqagents.conversations.messages import SHARED_STATE, CustomEvent, TurnInput, TurnPart, dump
 from zmqagents.conversations.replay.journal import TurnJournal
 from zmqagents.conversations.replay.ledger import is_outage
@@ -128,7 +128,9 @@ class FailureRecorder:
         if run.revocations and not start.has_earlier_steps and turn.notes_after_failure() is None:
             await self._snapshot.approvers.unmark_decisions(run.revocations)
         # The next answer can't repeat a tool, so it must not be refused once this job has expired.
-        if run.job is not None and not answering.has_finished_tools(turn):
+        # But if the job is cancelled in a tool, only that note leads the next answer to it.
+        is_cut_off = is_cancelled and turn.has_raised_in_tool and not has_timed_out()
+        if run.job is not None and not (answering.has_finished_tools(turn) or is_cut_off):
             with suppress(StateError):  # it must not replace the turn's error; a late answer is then refused
                 await self.note_answering_job(None)
         if turn.state_after_failure is not start.state:  # a graph has reset its count of missed answers
@@ -160,7 +162,8 @@ class FailureRecorder:
         """Commit what the next message must know of a turn that has failed or lost its caller. Raises StateError."""
         request, start, turn = run.request, run.start, run.turn
         if turn.has_raised_in_tool and start.given.answers is not None:
-            await self._snapshot.commit(self._snapshot.state, self._snapshot.transcript.with_raised(start.approved))
+            begun = with_begun_answer(self._snapshot.transcript, request, turn.identity.id, start.given)
+            await self._snapshot.commit(self._snapshot.state, begun)
         transcript, turn_id = self._snapshot.transcript, turn.identity.id
         is_edit = bool(request.replaces) and start.transcript.revision != transcript.revision  # it began by a rollback
         is_message = isinstance(start.phase, Idle)

@@ -58,7 +58,9 @@ def note_of(exchange: Sequence[StoredTurn], tool_steps: Sequence[str]) -> str:
 def _finished_tools(exchange: Sequence[StoredTurn], tool_steps: Sequence[str]) -> str:
     """Return the name and count of each tool that has succeeded. A declined call has a result too, but has not run."""
     unreported = Counter(tool_steps)
-    answers = {key: answer for turn in exchange for key, answer in turn["input"].get("answers", {}).items()}
+    answers: dict[str, object] = {}
+    for given in (turn["input"] for turn in exchange):  # a decision without an answer has withdrawn an approval
+        answers |= dict.fromkeys(given.get("decisions", ()), False) | given.get("answers", {})
     declined: set[tuple[str | None, str | None]] = set()
     counts: Counter[str] = Counter()
     for turn in exchange:

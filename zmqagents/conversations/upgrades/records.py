@@ -15,7 +15,17 @@ def upgraded_transcript(stored: Mapping[str, Any]) -> dict[str, Any]:
     if isinstance(waiting, list):  # releases 0.4.0 to 0.13.0 have wrapped a phase with approvers
         waiting = waiting[0]
     turns = list(map(_upgraded_turn, stored.get("latest_turns", ())))
+    if waiting and waiting.get("raised") and "begun" not in waiting:
+        waiting = {**waiting, "begun": [_begun_answer(waiting["raised"], asking=turns[0])]}
     return {"revision": 0, "undo": None, **stored, "waiting": waiting, "latest_turns": turns}
+
+
+def _begun_answer(raised: Mapping[str, Any], asking: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a turn for approvals whose tool has failed. Up to release 0.13.0, their turn and time weren't stored."""
+    edited = {key: {"arguments": arguments} for key, arguments in raised.items() if arguments is not None}
+    given = {"answers": dict.fromkeys(raised, True), "decisions": edited}
+    flags = {"stopped": True, "failed": True, "raised": True}
+    return {"id": f"{asking['id']}~approved", "finished": asking["finished"], "input": given, **flags}
 
 
 def _upgraded_turn(turn: dict[str, Any]) -> dict[str, Any]:

@@ -89,8 +89,7 @@ class Thread:
         """The calls whose result is the person's answer, unless the agent reports another."""
         self._turn_id = ""
         self._counts: Counter[str] = Counter()
-        entries = [entry for entry in history if not entry.cancelled]
-        for given, response in zip(entries[::2], entries[1::2], strict=True):
+        for given, response in shown_turns([entry for entry in history if not entry.cancelled]):
             self.add_turn(given, response)
 
     def add_turn(self, given: HistoryEntry, response: HistoryEntry) -> None:
@@ -239,6 +238,12 @@ class Thread:
 
     def _is_cut_off(self, item: Item) -> bool:
         return isinstance(item, Card) and not item.has_result and item not in self._waiting
+
+
+def shown_turns(entries: Sequence[HistoryEntry]) -> list[tuple[HistoryEntry, HistoryEntry]]:
+    """Pair the entries. A failed answer that has left its requests open is omitted, since a page never had its step."""
+    turns = zip(entries[::2], entries[1::2], strict=True)
+    return [(given, response) for given, response in turns if not (response.failed and response.requests)]
 
 
 def is_frontend_call(request: InputRequest) -> bool:
