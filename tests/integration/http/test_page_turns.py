@@ -128,7 +128,8 @@ async def test_other_message_asks_whether_to_keep_a_failed_turn_only_if_a_tool_h
     assert await contrast_violations(page) == []
     await button(page, "Keep and send").click()
     await ends_with(page, "one, two, pay much, three")
-    await expect(page.locator(".message.user, .tool.done b")).to_have_text(["one", "two", "pay much", "pay", "three"])
+    shown = ["Hello", "one", "two", "pay much", "pay", "three"]
+    await expect(page.locator(".message.user, .tool.done b")).to_have_text(shown)
     await expect(page.get_by_text("Failed", exact=True)).to_have_count(1)
     await expect(page.get_by_text("Stopped", exact=True)).to_have_count(0)
 

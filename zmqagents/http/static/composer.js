@@ -133,6 +133,7 @@ function status(chat) {
   if (chat.isDismissing) return "Dismissing…";
   if (chat.draft.replaces) return "Editing a message. Sending it replaces the faded part.";
   if (chat.active || !chat.requests.length || chat.isAnswerBinding) return "";
+  if (chat.requests.some(asked => chat.answers.has(asked.id))) return "Answer the others to continue.";
   const isOwn = chat.requests.some(asked => !asked.approvers);
   return isOwn ? "Waiting for your answer." : `Waiting for one of the ${chat.requests[0].approvers}.`;
 }

@@ -1,12 +1,15 @@
 // One conversation: its turns as the server has them, and the message that is being written.
 
+import { Answers } from "./answers.js";
 import { RETRY_MS, newId, path, read, request, session } from "./api.js";
 import { Changes } from "./changes.js";
 import { Draft } from "./draft.js";
+import { DroppedMessages } from "./dropped.js";
+import { hasCutOffTool, startOfExchange } from "./exchanges.js";
 import { History } from "./history.js";
 import { fieldOf } from "./schema.js";
 import { Steps } from "./steps.js";
-import { forget } from "./storage.js";
+import { forget, recall, remember } from "./storage.js";
 import { Transcript } from "./transcript.js";
 import { focusComposer, redraw, redrawFromEnd, sentence } from "./view.js";
 
@@ -33,8 +36,8 @@ export class Conversation {
   requests = [];
   /** The unfinished turn: {id, input, replaces, transcript}. */
   active = null;
-  /** The answers so far, by request id. They are sent together. */
-  answers = {};
+  /** The ids of the requests to which an earlier answer may have had an effect. */
+  begunRequests = [];
   note = "";
   loadError = "";
   isSending = false;
@@ -51,7 +54,11 @@ export class Conversation {
   #refreshing = null;
   #isClosed = false;
   #isStale = false;
+  /** The turn whose response was lost: {id, content}. */
   #unsent = null;
+  /** The request whose failure the note reports: {note, isDone}. It may have arrived all the same. */
+  #unconfirmed = null;
+  #dropped;
   #history;
   #changes;
   /** The ids of the messages that can be replaced. The server omits them if that is only the last. */
@@ -68,6 +75,8 @@ export class Conversation {
     this.changed = changed;
     this.url = path("conversations", name, id);
     this.#history = new History(this.url);
+    this.answers = new Answers(`${this.url}/answers`);
+    this.#dropped = new DroppedMessages(`${this.url}/dropped`);
     this.#message = new Draft(`${this.url}/draft`);
     this.#edit = new Draft(`${this.url}/edit`);
     this.refresh();
@@ -154,6 +163,15 @@ export class Conversation {
     return this.turns.slice(lacksRequests ? 1 : 0).filter(isShown);
   }
 
+  /** The failed messages that have followed this turn, or with null, that have preceded the first. */
+  droppedAfter(id) {
+    return this.#dropped.after(id).filter(message => !this.#has(message.id));
+  }
+
+  #has(id) {
+    return [...this.turns, this.active].some(turn => turn?.id === id);
+  }
+
   /** The turns that the edit which is being written would replace. */
   get editedTurns() {
     return this.#turnsFrom(this.#edit.replaces);
@@ -212,6 +230,9 @@ export class Conversation {
     this.#history.update(stored);
     this.#setTurns(stored.failed_turn && this.#withTranscript(stored.failed_turn));
     this.requests = stored.requests;
+    this.begunRequests = stored.begun_requests ?? [];
+    if (!this.requests.length) this.answers.clear();
+    this.#noteDropped();
     this.#replaceable = stored.replaceable ?? [];
     this.isLoaded = true;
     this.#onLoaded();
@@ -220,7 +241,40 @@ export class Conversation {
     // An open stream has the last parts to come, even if its turn has finished. Its end refreshes again.
     const isFollowing = this.active && this.active.transcript.events.readyState !== EventSource.CLOSED;
     if (!isFollowing) this.#follow(stored.active_turn);
+    this.#confirm();
     redraw();
+  }
+
+  /** A failed message in which no tool has begun is rolled back by the next one, from whichever tab that comes. */
+  #noteDropped() {
+    const { failed } = this;
+    this.#dropped.remove(this.#history.turns.map(turn => turn.id)); // a retry has succeeded
+    if (!failed || failed.has_finished_tools || failed.input.answers || failed.input.notice) return;
+    this.#dropped.add(failed, this.#history.turns.at(-1)?.id ?? null);
+  }
+
+  /** Catches up with a request that has arrived, although its response was lost or the page was reloaded first. */
+  #confirm() {
+    if (this.isSending) return; // its response is yet to come
+    if (this.#unconfirmed?.isDone()) {
+      if (this.note === this.#unconfirmed.note) this.note = "";
+      this.#unconfirmed = null;
+    }
+    const sent = recall(this.#sentKey);
+    if (!sent || !this.#has(sent.id)) return;
+    if (sent.draft === summaryOf(this.draft)) this.draft.clear(this.draft.text);
+    this.#accepted(sent.replaces);
+  }
+
+  get #sentKey() {
+    return `${this.url}/sent`;
+  }
+
+  #accepted(replaced) {
+    forget(key => key === this.#sentKey);
+    this.#unsent = null;
+    this.answers.clear();
+    this.#dropped.remove(replaced);
   }
 
   /** Only its events tell what a failed turn has done. */
@@ -256,12 +310,13 @@ export class Conversation {
     const draft = replaces ? this.#edit : this.#message;
     if ((isRolledBack || isConflict) && !input.answers && !input.notice && draft.isEmpty) {
       draft.load(input, this.form, replaces && { replaces, through: this.#lastId });
+      this.#dropped.remove([id]);
       if (isConflict) this.#explain(error, { replaces });
     }
     this.changed();
   }
 
-  async #submit(body) {
+  async #submit(body, draft = null) {
     // The server checks only the replaced turns, not a failed attempt to replace them. A host of the previous release
     // also ignores a tool that was cut off.
     const hasTools = this.failed?.has_finished_tools;
@@ -274,16 +329,22 @@ export class Conversation {
     // After a lost response, the same message has the same id, so that it runs once.
     const content = JSON.stringify(body);
     const id = this.#unsent?.content === content ? this.#unsent.id : newId();
-    const response = await this.#change(this.#urlOf({ id }), { method: "PUT", body }, "Not sent");
-    this.#unsent = response.status === 0 ? { id, content } : null;
-    if (response.ok) this.#begin({ id, input: body, replaces: body.replaces });
-    else if (response.body.code in CONFLICTS) this.#explain(response.body, body);
+    const replaces = body.replaces ? [body.replaces, body.through] : [];
+    remember(this.#sentKey, { id, replaces, draft: draft && summaryOf(draft) });
+    const response = await this.#change(this.#urlOf({ id }), { method: "PUT", body }, "Not sent", () => this.#has(id));
+    this.#unsent = mayHaveArrived(response) ? { id, content } : null;
+    if (response.ok) {
+      this.#accepted(replaces);
+      this.#begin({ id, input: body, replaces: body.replaces });
+    } else if (response.body.code in CONFLICTS) {
+      this.#explain(response.body, body);
+    }
     redraw();
     return response.ok;
   }
 
   /** A request during which nothing else can be sent. If it fails, the note begins with `failure`. */
-  async #change(url, options, failure) {
+  async #change(url, options, failure, isDone) {
     this.isSending = true;
     this.refused = null;
     this.note = "";
@@ -291,8 +352,16 @@ export class Conversation {
     const response = await request(url, options);
     if (response.status === 409) await this.refresh(); // this page is out of date
     this.isSending = false;
-    if (!response.ok) this.note = `${failure}: ${sentence(response.body.detail)}`;
+    if (!response.ok) this.#report(response, failure, isDone);
     return response;
+  }
+
+  /** The note stays until `isDone` shows that the request has had its effect after all. */
+  #report(response, failure, isDone) {
+    this.note = `${failure}: ${sentence(response.body.detail)}`;
+    if (!mayHaveArrived(response)) return;
+    this.#unconfirmed = { note: this.note, isDone };
+    this.#isStale = true;
   }
 
   /** The server has accepted this turn. */
@@ -352,11 +421,11 @@ export class Conversation {
     // Otherwise the host may keep the failed turn by itself.
     const discarding = keep === false && this.failed ? { replaces: this.failed.id, through: this.failed.id, force: true } : {};
     const replacing = draft.replaces ? { replaces: draft.replaces, through: draft.through, force } : discarding;
-    if (await this.#submit({ text, files, data, ...replacing })) draft.clear(text);
+    if (await this.#submit({ text, files, data, ...replacing }, draft)) draft.clear(text);
   }
 
   async #keepFailed() {
-    const { ok } = await this.#change(`${this.#urlOf(this.failed)}?keep=true`, { method: "DELETE" }, "Not kept");
+    const { ok } = await this.#change(`${this.#urlOf(this.failed)}?keep=true`, { method: "DELETE" }, "Not kept", () => !this.failed);
     await this.refresh();
     return ok;
   }
@@ -366,7 +435,7 @@ export class Conversation {
     if (this.isSending || this.active) return;
     const { id, input, replaces } = this.failed;
     if (input.answers) return this.#submit({ answers: input.answers }); // the same answers continue it
-    const { ok, status } = await this.#change(`${this.#urlOf({ id })}/retry`, { method: "POST" }, "Not retried");
+    const { ok, status } = await this.#change(`${this.#urlOf({ id })}/retry`, { method: "POST" }, "Not retried", () => !this.failed);
     if (ok) this.#begin({ id, input, replaces });
     else if (status === 409) this.note = "Not retried: The conversation has changed meanwhile.";
     redraw();
@@ -374,12 +443,14 @@ export class Conversation {
 
   async answer(id, value) {
     if (this.isSending) return;
-    this.answers[id] = value;
-    const own = this.requests.filter(asked => !asked.approvers);
-    if (own.some(asked => !(asked.id in this.answers))) return redraw();
-    const answers = Object.fromEntries(own.map(asked => [asked.id, this.answers[asked.id]]));
-    this.answers = {};
-    await this.#submit({ answers });
+    const answers = this.answers.add(id, value, this.requests.filter(asked => !asked.approvers));
+    if (answers && !(await this.#submit({ answers }))) this.answers.withdraw(id); // its card sends them again
+    redraw();
+  }
+
+  changeAnswer(id) {
+    this.answers.withdraw(id);
+    redraw();
   }
 
   /** Whether this turn has a message that can be edited or sent again now. */
@@ -456,27 +527,20 @@ export class Conversation {
     redraw();
     let response = await request(`${url}?keep=true`, { method: "DELETE" });
     if (response.body.code === "not-implemented") response = await request(url, { method: "DELETE" });
-    if (!response.ok && response.body.code !== "job-finished") this.note = `Not stopped: ${sentence(response.body.detail)}`;
+    if (!response.ok && response.body.code !== "job-finished") this.#report(response, "Not stopped", () => !this.active && !this.requests.length);
     if (!this.active) await this.refresh();
     this.isDismissing = false;
     redraw();
   }
 }
 
-export const partsOf = turn => turn.response?.messages ?? turn.transcript.parts;
-
 const isOverdue = ({ expires }) => Date.parse(expires) <= Date.now();
 
-/** The index of the message that the turn at this index has or answers. */
-const startOfExchange = (turns, index) => Math.max(turns.findLastIndex((turn, at) => at <= index && !turn.input.answers), 0);
+/** A proxy that gives up on the server responds with a 502 or a 504. */
+const mayHaveArrived = ({ status }) => status === 0 || status >= 500;
 
-/** Whether this turn was stopped during a call, which may have begun in the turn that it answers. */
-function hasCutOffTool({ input, response }, index, turns) {
-  const isDismissal = input.answers && !Object.keys(input.answers).length; // its calls have only asked
-  if (!response?.stopped || isDismissal) return false;
-  const calls = turns.slice(startOfExchange(turns, index), index + 1).flatMap(partsOf).filter(part => part.kind === "tool");
-  return calls.some(call => !calls.some(other => other.id === call.id && other.has_result));
-}
+/** Tells whether a draft has been edited. */
+const summaryOf = ({ text, json, fields, files, replaces }) => JSON.stringify([text, json, fields, files.map(file => file.name), replaces]);
 
 /** Null for an agent that takes text; undefined if the worker can't be asked. */
 async function formOf(name) {
