@@ -9,7 +9,7 @@ import json
 import sys
 from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import suppress
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 from msgspec import Struct
@@ -17,10 +17,11 @@ from msgspec.structs import replace
 
 from zmqagents.conversations.history.archive import Archive, Extent, ReadRecords
 from zmqagents.conversations.history.pages import HistoryPages
-from zmqagents.conversations.history.stored_turns import StoredTurn
-from zmqagents.conversations.history.transcript import TRANSCRIPT_KEY, Transcript
+from zmqagents.conversations.history.stored_turns import NotedFailure, StoredTurn
+from zmqagents.conversations.history.transcript import TRANSCRIPT_KEY, Transcript, is_to_be_kept
 from zmqagents.conversations.messages import ConversationTurn, ExtendedConversationTurn
 from zmqagents.runtime.api.reports import RequestSummary, TokenUsage
+from zmqagents.runtime.api.serialization import content_types
 
 MESSAGE_TYPES = (ConversationTurn.__name__, ExtendedConversationTurn.__name__)
 MAX_TITLE_CHARS = 80
@@ -31,6 +32,14 @@ MAX_TITLE_CHARS = 80
 class _ListedInput(Struct):
     text: str = ""
     notice: bool = False
+
+
+class _FirstInput(_ListedInput):
+    answers: Any = None
+
+
+class _FirstTurn(Struct):
+    input: _FirstInput
 
 
 class _ListedTurn(Struct):
@@ -52,10 +61,12 @@ class _AskingTurn(Struct):
 
 class _ListedTranscript(Struct):
     latest_turns: list[_ListedTurn] = []
+    failure: Any = None
 
 
 class _SavedTranscript(Struct):
     latest_turns: list[Any] = []
+    failure: Any = None
 
 
 class _AskingTranscript(Struct):
@@ -85,11 +96,14 @@ def _transcript_in[T](state: bytes | Mapping[str, Any], form: type[T]) -> T:
 def summary_of(state: bytes | Mapping[str, Any]) -> tuple[str, str, int]:
     """Return the time of a conversation's last turn, the start of its user's first text, and its archive's size.
 
-    Both texts may be empty.
+    Both texts may be empty. A failed first turn counts if the next message is to keep it.
     """
     # Each turn's commit comes here with the state in memory, of which only the turns that are read get converted.
     form: Any = _SavedTranscript if isinstance(state, Mapping) else _ListedTranscript
-    turns = _transcript_in(state, form).latest_turns
+    transcript = _transcript_in(state, form)
+    turns = transcript.latest_turns
+    if not turns and isinstance(transcript.failure, dict) and is_to_be_kept(cast("NotedFailure", transcript.failure)):
+        turns = [transcript.failure]
     listed = (msgspec.convert(turn, _ListedTurn) for turn in reversed(turns))
     texts = (turn.input.text for turn in listed if not (turn.cancelled or turn.input.notice))
     try:
@@ -100,8 +114,23 @@ def summary_of(state: bytes | Mapping[str, Any]) -> tuple[str, str, int]:
     if newest is None:
         return "", "", 0
     archived_bytes = 0 if newest.archive is None else newest.archive.size_bytes
-    title = " ".join(first[: 4 * MAX_TITLE_CHARS].split())[:MAX_TITLE_CHARS]
-    return newest.finished, title.encode(errors="replace").decode(), archived_bytes
+    return newest.finished, _as_title(first), archived_bytes
+
+
+def title_in(content_type: str, message: bytes) -> str | None:
+    """Return the title that a submitted first turn gives its conversation; None for answers, or if it is damaged."""
+    try:
+        parsed = json.loads(message)  # only Python's parser takes a lone surrogate
+        given = msgspec.convert(parsed if content_type == content_types.JSON else parsed["value"], _FirstTurn).input
+    except ValueError, LookupError, TypeError, RecursionError:
+        return None
+    if given.answers is not None:
+        return None
+    return "" if given.notice else _as_title(given.text)
+
+
+def _as_title(text: str) -> str:
+    return " ".join(text[: 4 * MAX_TITLE_CHARS].split())[:MAX_TITLE_CHARS].encode(errors="replace").decode()
 
 
 async def archived_turns(state: bytes, read_records: ReadRecords) -> AsyncIterator[StoredTurn]:
