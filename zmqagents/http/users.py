@@ -28,7 +28,7 @@ _TIME = re.compile(rb"[0-9-]{10}T[0-9:.]{12}\+00:00")  # as a turn stores it
 class ListedConversation(Struct):
     """A conversation's id, its title, the time of its last turn, and its metadata if it has any.
 
-    The default title is the start of its first message.
+    The default title is the start of its first message. Until a turn has finished, the time is that of its submission.
     """
 
     id: str

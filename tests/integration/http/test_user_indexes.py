@@ -168,6 +168,7 @@ class TestEachStore:
             await Conversation(worker, "support", user_key("ann", f"a/{number}")).send("Hidden")
         await Conversation(worker, "support", user_key("bob", "b")).send("Bob's")
         await take_turn(client, "m1", "failed", text="crash")  # it moves the older summaries to their other queue
+        await client.delete(f"{CHAT}/failed")
         await chats(worker, [0])[0].send("Again")
 
         by_time = sorted(((number // 7, f"c{(7 * number) % 20:03}") for number in range(1, 20)), reverse=True)

@@ -50,7 +50,8 @@ async def test_conversations_are_listed_newest_first_with_their_first_text(clien
     await take_turn(client, "m1", "a", text="Hello,\n  world")
     await take_turn(client, "m1", "b", text="Long " * 20_000)
     await take_turn(client, "m1", "failed", text="crash")
-    assert await listed(client) == [("b", "Long " * 16), ("a", "Hello, world")]
+    assert await listed(client) == [("failed", "crash"), ("b", "Long " * 16), ("a", "Hello, world")]
+    await client.delete(f"{LIST}/failed")
     await take_turn(client, "m2", "a", text="odd")
     first = (await client.get(LIST, params={"limit": 1})).json()
     last_turn = (await client.get(f"{LIST}/a")).json()["history"][-1]

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable, Mapping
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Any, TypeAlias
 
 import msgspec
@@ -18,7 +18,7 @@ from msgspec import Struct
 
 from zmqagents.protocol.wire.codec import to_base_type
 from zmqagents.protocol.wire.ids import AgentKey
-from zmqagents.runtime.schema import CHANGED_SUMMARIES, summary_keys_of
+from zmqagents.runtime.schema import CHANGED_SUMMARIES, provisional_key_of, summary_keys_of
 from zmqagents.state.records import MAX_NUMBER, StoredRecord, Write
 
 Summarize: TypeAlias = Callable[[bytes | Mapping[str, Any]], tuple[str, str, int]]
@@ -49,11 +49,17 @@ def summary_from(
 
 
 def summary_writes(
-    agent: AgentKey, state: bytes, summarize: Summarize, saved: Mapping[str, Any] | None = None
+    agent: AgentKey,
+    state: bytes,
+    summarize: Summarize,
+    saved: Mapping[str, Any] | None = None,
+    *,
+    is_replacing: bool = False,
 ) -> list[Write]:
     """Return the writes to commit with ``state`` that update its summary, or delete it if ``state`` is empty.
 
-    ``saved`` is what ``state`` has just been encoded from, which saves parsing it again.
+    ``saved`` is what ``state`` has just been encoded from, which saves parsing it again. With ``is_replacing``, a
+    summary that lists the conversation also deletes its provisional entry.
     """
     keys = summary_keys_of(agent)
     if not state:
@@ -61,12 +67,15 @@ def summary_writes(
     summary = summary_from(agent, state, summarize, saved)
     header = msgspec.msgpack.encode(summary, enc_hook=to_base_type)
     version = zlib.crc32(header) + 1
-    return [
+    writes = [
         Write(
             key, None, StoredRecord(key, version, CHANGED_SUMMARIES.name + scope, position_of(summary.updated), header)
         )
         for scope, key in keys.items()
     ]
+    if is_replacing and summary.updated:
+        writes.append(Write(provisional_key_of(agent), None, None))
+    return writes
 
 
 def position_of(updated: str) -> int:
@@ -79,3 +88,8 @@ def position_of(updated: str) -> int:
     except ValueError, OverflowError, OSError:  # an imported state may have been edited
         updated_ms = 0
     return MAX_NUMBER - max(updated_ms, 1)
+
+
+def updated_at(position: int) -> str:
+    """Return the update time that has this sort key."""
+    return datetime.fromtimestamp((MAX_NUMBER - position) / 1_000, UTC).isoformat(timespec="milliseconds")

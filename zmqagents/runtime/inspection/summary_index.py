@@ -2,13 +2,15 @@
 
 A *scope* is all conversations of a type, or one user's. It has two queues, both sorted from the latest conversation to
 the oldest. A commit puts a summary into ``CHANGED_SUMMARIES``. It moves to ``COUNTED_SUMMARIES`` once the scope's
-``Total`` includes its size, which happens only under a limit of bytes.
+``Total`` includes its size, which happens only under a limit of bytes. A listing merges them with the scope's queue of
+provisional entries; see ``provisional.py``.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import partial
+from itertools import chain
 
 import msgspec
 
@@ -18,9 +20,11 @@ from zmqagents.runtime.activations.summaries import StateSummary, Summarize, pos
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.hosts.backfill import Backfiller, Total
 from zmqagents.runtime.durable.store.storage import PAGE, Position, by_due_time
+from zmqagents.runtime.inspection.provisional import ProvisionalEntries
 from zmqagents.runtime.schema import (
     CHANGED_SUMMARIES,
     COUNTED_SUMMARIES,
+    PROVISIONAL,
     SUMMARY_INDEX,
     summary_keys_of,
 )
@@ -42,8 +46,9 @@ _decode = msgspec.msgpack.Decoder(StateSummary).decode
 class SummaryIndex:
     """Reads and backfills the index of summaries. Every coroutine raises StoreError if the store fails."""
 
-    def __init__(self, view: ClusterView, store: GroupCommit, tasks: Tasks) -> None:
+    def __init__(self, view: ClusterView, store: GroupCommit, tasks: Tasks, provisional: ProvisionalEntries) -> None:
         self._store = store
+        self._provisional = provisional
         self._backfiller = Backfiller(view, store, tasks)
 
     async def complete_epoch(self, agent_type: str, summarize: Summarize) -> str | None:
@@ -66,18 +71,28 @@ class SummaryIndex:
         that makes it too long.
         """
         first_ms = position_of(until) if until else 0
-        # A summary that moves between the queues meanwhile is in the read before or after that of the changed ones.
-        queues = [queue.name + scope for queue in (COUNTED_SUMMARIES, CHANGED_SUMMARIES, COUNTED_SUMMARIES)]
+        # A chat that moves between the queues meanwhile is in the read before or after that of the changed ones.
+        queues = [one.name + scope for one in (PROVISIONAL, COUNTED_SUMMARIES, CHANGED_SUMMARIES, COUNTED_SUMMARIES)]
         size = count + USUAL_TIES
         while size <= MAX_LATEST:
             pages = await gather_all(self._store.queued_records(queue, (first_ms, ""), size) for queue in queues)
             end_ms = min((page[-1].due_ms for page in pages if len(page) == size), default=MAX_NUMBER)
-            records = _distinct(record for page in pages for record in page if record.due_ms < end_ms)
+            entries, *stored = ([record for record in page if record.due_ms < end_ms] for page in pages)
+            records = _distinct(chain.from_iterable(stored))
+            found = {summary.agent: summary for summary in _summaries_in(records)}
+            for summary in await self._provisional.summaries(entries):
+                if first_ms <= position_of(summary.updated) < end_ms:  # else its state lists it on another page
+                    found.setdefault(summary.agent, summary)
             has_more = end_ms < MAX_NUMBER
-            if not has_more or sum(record.due_ms > first_ms for record in records) >= count:
-                return _summaries_in(records), has_more
+            if not has_more or sum(position_of(summary.updated) > first_ms for summary in found.values()) >= count:
+                return list(found.values()), has_more
             size *= 2
         return None
+
+    async def summary_of(self, agent: AgentKey) -> StateSummary | None:
+        """Return one conversation's summary, if it has one. The index needn't be complete."""
+        records = await self._store.get_records([summary_keys_of(agent)[f"{agent_type_of(agent)}/"]])
+        return next(iter(_summaries_in([*filter(None, records)])), None)
 
     async def size_bytes(self, scope: str, epoch: str, *, is_exact: bool) -> int:
         """Return the size of a scope's states, or unless ``is_exact``, an upper bound of it."""
