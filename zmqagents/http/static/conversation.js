@@ -373,6 +373,7 @@ export class Conversation {
     this.failed?.transcript.events.close();
     this.#setTurns(null);
     this.#follow(turn);
+    if (!this.turns.length) this.changed(); // its first turn lists the conversation
     redraw();
   }
 
