@@ -146,7 +146,8 @@ function page() {
   if (session.needsToken) return signIn();
   const { dev } = session.site;
   const phase = isOnline ? dev?.phase : "offline";
-  const canDelete = shown instanceof Conversation && (shown.turns.length > 0 || shown.active || shown.loadError);
+  const isListed = listing.conversations.some(({ id }) => id === shown?.id); // also if all its turns were rolled back
+  const canDelete = shown instanceof Conversation && (isListed || shown.turns.length > 0 || shown.active || shown.loadError);
   return html`
     <header class="top">
       <button class="menu" aria-expanded=${isMenuOpen} @click=${() => setMenuOpen(!isMenuOpen)}>Menu</button>
