@@ -228,7 +228,10 @@ async def visible_words(client):
     queries = [("summary", {}), *(("list", {"subject": name}) for name in ("approvals", "runs"))]
     queries += [("inspect", {"agent": agent}) for agent in ("actor", "actor/1", "clerk/a", "clerk/b")]
     text = str([(await client.get(path, params={"token": "secret", **query})).text for path, query in queries])
-    return {word for word in WORDS if word in text}
+    shown = {word for word in WORDS if word in text}
+    found = {word for word in WORDS if (await listed(client, "approvals", text=word))["listing"]["count"]}
+    assert found == shown, "a search must reveal no more than the page"
+    return shown
 
 
 @pytest.mark.usefixtures("_requests")
