@@ -56,6 +56,10 @@ class Cashier(Reader):
         await expect(self.results).to_have_count(1)
         await expect(self.button("Send")).to_be_enabled()
 
+    async def signal(self, name):
+        """In one step, since the card is gone for a moment while the job runs between its waits."""
+        await self.button(name).dispatch_event("click")
+
     async def attach(self, name, size):
         file = self.project.folder.parent / name
         file.write_bytes(bytes(size))
@@ -146,7 +150,7 @@ async def test_double_tap_on_a_signal_does_not_answer_the_next_wait(user):
         await expect(user.button("Send")).to_be_enabled()
         await expect(user.button("Approve")).to_be_visible()
     await expect(user.button("Send")).to_be_enabled()
-    await user.button("Decline").press("Enter")
+    await user.signal("Decline")
     await expect(user.results).to_contain_text("[True, False]")
 
 
@@ -154,12 +158,12 @@ async def test_signal_whose_response_was_lost_counts_once_if_it_is_sent_again(us
     await user.open_till("Review")
     await user.button("Send").click()
     await user.page.route("**/signals/*", lose_response, times=1)
-    await user.button("Approve").press("Enter")
+    await user.signal("Approve")
     await expect(user.problem).to_contain_text("can't be reached")
-    await user.button("Approve").press("Enter")
+    await user.signal("Approve")
     await expect(user.problem).to_be_empty()
     await expect(user.button("Send")).to_be_enabled()
-    await user.button("Decline").press("Enter")
+    await user.signal("Decline")
     await expect(user.results).to_contain_text("[True, False]")
 
 
@@ -232,7 +236,7 @@ async def test_key_with_any_character_has_its_jobs_events_signals_and_steps(user
     await expect(user.page.locator(".job .custom")).to_have_text(["under review"])
     await user.button("Approve").click()
     await expect(user.button("Send")).to_be_enabled()
-    await user.button("Decline").press("Enter")
+    await user.signal("Decline")
     await expect(user.results).to_have_text(f"{key}: [True, False]")
     await user.button("Steps").click()
     await expect(user.page.locator(".steps")).to_contain_text("look up")
