@@ -662,3 +662,12 @@ async def test_answer_has_its_line_breaks_and_its_sources_also_after_a_reload(an
     await expect_sources(tab.page)
     texts = await tab.page.locator(".text").all_inner_texts()
     assert texts == ["cite", "Send it to:\nThe Shop\n1 Main Street", "say a\nb", "a\nb"]
+
+
+@pytest.mark.parametrize("build", ["ai-7"])
+async def test_double_click_on_approve_decides_one_of_two_requests(ann):
+    tab = await ann.open("keeping")
+    await tab.send("both")
+    await tab.page.get_by_label("Buy tea?").get_by_text("Approve").dblclick(delay=50)
+    await tab.click("Decline")
+    await tab.shows("both", '{"rum": false, "tea": true}')
