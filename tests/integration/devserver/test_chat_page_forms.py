@@ -292,6 +292,19 @@ async def test_files_that_are_removed_or_whose_conversation_is_deleted_leave_the
     assert await user.stored_files() == 0
 
 
+async def test_file_that_is_attached_while_a_message_is_sent_stays_for_the_next(user):
+    await user.open("counter")
+    held = asyncio.Queue()
+    await user.page.route("**/turns/*", held.put, times=1)
+    await user.attach("first.txt", 1)
+    await user.say("one")
+    await user.attach("second.txt", 2)
+    await (await held.get()).continue_()
+    await user.sees("counter", "one: [1]")
+    await user.say("two")
+    await user.reads("two: [2]")
+
+
 async def test_draft_that_the_previous_release_has_stored_keeps_its_file(user):
     key = f"/conversations/counter/{await user.open('counter')}/draft"
     stored = {key: {"text": "old"}, f"{key} files": [{"media_type": "text/plain", "content": "dGVh", "name": "a.txt"}]}

@@ -262,7 +262,7 @@ export class Conversation {
     }
     const sent = recall(this.#sentKey);
     if (!sent || !this.#has(sent.id)) return;
-    if (sent.draft === summaryOf(this.draft)) this.draft.clear(this.draft.text);
+    if (sent.draft === summaryOf(this.draft)) this.draft.clear(this.draft.text, this.draft.files);
     this.#accepted(sent.replaces);
   }
 
@@ -422,7 +422,7 @@ export class Conversation {
     // Otherwise the host may keep the failed turn by itself.
     const discarding = keep === false && this.failed ? { replaces: this.failed.id, through: this.failed.id, force: true } : {};
     const replacing = draft.replaces ? { replaces: draft.replaces, through: draft.through, force } : discarding;
-    if (await this.#submit({ text, files, data, ...replacing }, draft)) draft.clear(text);
+    if (await this.#submit({ text, files, data, ...replacing }, draft)) draft.clear(text, files);
   }
 
   async #keepFailed() {

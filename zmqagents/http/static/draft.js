@@ -106,9 +106,10 @@ export class Draft {
     other.reset();
   }
 
-  /** The server has accepted this text. What was typed while it was under way stays. */
-  clear(sent) {
+  /** The server has accepted this text and these files. What was added while they were under way stays. */
+  clear(sent, sentFiles) {
     const text = this.text.startsWith(sent) ? this.text.slice(sent.length) : this.text;
-    this.reset({ text: this.replaces ? "" : text, hasJson: this.hasJson });
+    const files = this.files.filter(file => !sentFiles.includes(file));
+    this.reset({ ...(this.replaces ? {} : { text, files }), hasJson: this.hasJson });
   }
 }
