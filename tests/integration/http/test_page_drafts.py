@@ -1,5 +1,7 @@
 """An end user's drafts, which the browser keeps only as long as their tab."""
 
+import asyncio
+
 import pytest
 from playwright.async_api import expect
 
@@ -46,3 +48,22 @@ async def test_text_displaces_a_file_that_fills_the_storage_of_the_tab(visit, tm
     await page.reload()
     await expect(box).to_have_value("word " * 5_000)
     await expect(warning).to_have_count(0)
+
+
+async def test_draft_whose_file_was_lost_is_cleared_if_its_message_has_arrived(worker, cashier, visit, tmp_path):
+    await cashier.host(worker)
+    page = await visit()
+    box = page.get_by_label("Message", exact=True)
+    await attach(page, tmp_path / "small.bin", 3)
+    await box.fill("Read it")
+    held = asyncio.Queue()
+    await page.route("**/turns/*", held.put, times=1)
+    await button(page, "Send").click()
+    await (await held.get()).fetch()
+    await page.evaluate(
+        "Object.keys(sessionStorage).filter(key => / file /.test(key)).forEach(key => delete sessionStorage[key])"
+    )
+    await page.reload()
+    await expect(page.locator(".message.user")).to_have_text("Read it")
+    await expect(box).to_have_value("")
+    await expect(page.locator(".losses")).to_have_count(0)

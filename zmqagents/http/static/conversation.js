@@ -541,7 +541,7 @@ const isOverdue = ({ expires }) => Date.parse(expires) <= Date.now();
 const mayHaveArrived = ({ status }) => status === 0 || status >= 500;
 
 /** Tells whether a draft has been edited. */
-const summaryOf = ({ text, json, fields, files, replaces }) => JSON.stringify([text, json, fields, files.map(file => file.name), replaces]);
+const summaryOf = ({ text, json, fields, fileNames, replaces }) => JSON.stringify([text, json, fields, fileNames, replaces]);
 
 /** Null for an agent that takes text; undefined if the worker can't be asked. */
 async function formOf(name) {

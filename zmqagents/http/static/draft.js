@@ -22,6 +22,8 @@ const EMPTY = {
   through: undefined,
 };
 
+const nameOf = file => file.name ?? file.media_type;
+
 export class Draft {
   #key;
   /** Where each file is stored. They are too large to store with each key that is pressed. */
@@ -54,9 +56,13 @@ export class Draft {
     return this.#restoring.length > 0;
   }
 
+  /** Sorted, and with those that are being read or are lost, so that a reload doesn't change it. */
+  get fileNames() {
+    return [...[...this.#restoring, ...this.files].map(nameOf), ...this.lostFiles].sort();
+  }
+
   get isEmpty() {
-    const hasFiles = this.files.length > 0 || this.isRestoring || this.lostFiles.length > 0;
-    return !this.text && !hasFiles && !this.json && !Object.values(this.fields).some(Boolean);
+    return !this.text && !this.fileNames.length && !this.json && !Object.values(this.fields).some(Boolean);
   }
 
   change(members) {
@@ -80,7 +86,7 @@ export class Draft {
     forget(key => key.startsWith(`${this.#key} file`) && !kept.has(key));
     const keys = this.files.map(file => this.#fileKeys.get(file) ?? rememberFile(this.#key, file));
     this.#fileKeys = new WeakMap(this.files.map((file, index) => [file, keys[index]]));
-    const listed = this.files.map((file, index) => ({ key: keys[index], name: file.name ?? file.media_type }));
+    const listed = this.files.map((file, index) => ({ key: keys[index], name: nameOf(file) }));
     remember(`${this.#key} files`, [...this.#restoring, ...listed]);
   }
 
