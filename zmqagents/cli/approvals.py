@@ -117,7 +117,7 @@ async def _answer(target: StoreTarget, identifier: str, payload: Payload, user: 
     async with target.opened() as (store, name):
         await store.open()  # reads its clock
         try:
-            request = await Operator(store, name).answer(identifier, payload, user)
+            request = (await Operator(store, name).answer(identifier, payload, user)).request
         except JobNotFoundError as error:
             raise CommandError(str(error)) from None
         except NotApproverError as error:

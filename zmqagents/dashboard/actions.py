@@ -15,7 +15,6 @@ from zmqagents.admin.raw import json_payload
 from zmqagents.dashboard.shown import ShownMessage, ShownRequest
 from zmqagents.errors import AlreadyDecidedError, InvalidAnswerError, JobError, JobNotFoundError, ZmqAgentsError
 from zmqagents.runtime.api.administration import Operator, Preview, Subject, change_for, redo_from
-from zmqagents.runtime.api.approvals import outcome_of
 from zmqagents.runtime.api.inspection import summary_of
 from zmqagents.runtime.api.jobs import MAX_NAME_CHARS
 from zmqagents.runtime.api.records import Kind, Payload, Signal
@@ -210,8 +209,8 @@ async def _signal(operator: Operator, action: SignalAction) -> _Done:
 async def _answer(operator: Operator, action: AnswerAction) -> _Done:
     value = _typed_value(action.value)
     user = _typed_name("your name", action.user, MAX_TEXT_CHARS)
-    request = await operator.answer(action.id, value, user, agent=action.agent, check=action.shown.check_unchanged)
-    return _Done(f"{outcome_of(request.approval.kind, json.loads(action.value))} by {user!r}", "the answer")
+    decided = await operator.answer(action.id, value, user, agent=action.agent, check=action.shown.check_unchanged)
+    return _Done(f"{decided.outcome} by {user!r}", "the answer")
 
 
 def _typed_name(label: str, text: str, max_chars: int) -> str:

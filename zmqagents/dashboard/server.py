@@ -36,7 +36,7 @@ from zmqagents.dashboard.actions import Action, PreviewRequest, StoreActions
 from zmqagents.dashboard.feed import SampleFeed
 from zmqagents.dashboard.search import search
 from zmqagents.errors import ConfigError, StoreError, ZmqAgentsError
-from zmqagents.runtime.api.reports import Disclosure, Inspection, ListRequest, RequestSummary
+from zmqagents.runtime.api.reports import Inspection, ListRequest, RequestSummary
 
 if TYPE_CHECKING:
     from starlette.requests import Request
@@ -158,9 +158,8 @@ class Dashboard:
         self.inspector = ClusterInspector(runtime, open_store, payload_chars=MAX_PAYLOAD_CHARS if show_payloads else 0)
         self._feed = SampleFeed(runtime, runtime.config.cluster, allows_actions=allow_actions)
         self._actions = StoreActions(open_store, self._is_hosted, log)
-        self._disclosure: Disclosure = "approvals" if allow_actions else "none"
-        if show_payloads:
-            self._disclosure = "all"
+        self._show_payloads = show_payloads
+        self._allow_actions = allow_actions
         self.app = Starlette(
             routes=[
                 Route("/", self._page),
@@ -226,7 +225,7 @@ class Dashboard:
 
     def _displayed(self, request: RequestSummary) -> RequestSummary:
         """Return what viewers may see of a request, with its arguments as text, since browsers round large integers."""
-        shown = request.disclosed(self._disclosure)
+        shown = request.disclosed(sees_payloads=self._show_payloads, may_decide=self._allow_actions)
         shown.text = printable(shown.text, lines=True)  # a change of direction could disguise an amount
         if shown.arguments is not None:
             shown.arguments = printable(json.dumps(shown.arguments, indent=2, ensure_ascii=False), lines=True)

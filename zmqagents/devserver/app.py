@@ -105,7 +105,7 @@ class DevApp:
         self._starts = 0
         self._started_s = 0.0
         self._settings = AppSettings(
-            allowed_origins=allowed_origins, max_body_bytes=MAX_BODY_BYTES, retention_s=RETENTION_S
+            allowed_origins=allowed_origins, max_body_bytes=MAX_BODY_BYTES, retention_s=RETENTION_S, allows_slashes=True
         )
         self._inspector = dashboard.inspector
         self._pages = assemble(runtime, self._settings, [Route("/page/steps", self._steps), *page_routes(self._site)])

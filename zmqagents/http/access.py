@@ -26,10 +26,9 @@ REVOKED_EVENT = "zmqagents.revoked_event"
 
 MAX_ID_CHARS = 256
 ID_PATTERN = r"^[^/\x00-\x1f\x7f]+$"
-SLASHED_ID_PATTERN = r"^[^/\x00-\x1f\x7f][^\x00-\x1f\x7f]*$"
 
 _ID = re.compile(ID_PATTERN)
-_SLASHED_ID = re.compile(SLASHED_ID_PATTERN)
+_SLASHED_ID = re.compile(r"[^\x00-\x1f\x7f]+")
 
 
 def user_key(user: User | str | int | UUID | None, key: str) -> str:

@@ -44,7 +44,7 @@ _HOST = re.compile(r"(?:\[([0-9a-f:.]+)\]|([\w.-]+))(?::\d{1,5})?", re.ASCII)
 _JSON = re.compile(r"application/([\w.-]+\+)?json\s*(;.*)?", re.IGNORECASE)
 _PUBLIC = re.compile(f"{HEALTH_PATH}|{READY_PATH}|(/a2a/[^/]+)?{re.escape(CARD_PATH)}")
 """The paths without authentication. Probes have no credentials, and an agent card says which ones a client needs."""
-_CALL = re.compile("/agents/[^/]+/.+/calls/")  # a key may contain slashes
+_CALL = re.compile("/agents/[^/]+/[^/]+/calls/")
 _CHAT = re.compile("/ai-sdk/[^/]+")
 _CHANGES = re.compile("/conversations/[^/]+/[^/]+/events")
 _TOKEN_FIELD = b"access_token="

@@ -16,7 +16,7 @@ from starlette.routing import Route
 from zmqagents._version import __version__
 from zmqagents.conversations import TurnResponse
 from zmqagents.conversations.client.labels import MAX_TITLE_CHARS, TITLE_PATTERN
-from zmqagents.http.access import ID_PATTERN, MAX_ID_CHARS, SLASHED_ID_PATTERN
+from zmqagents.http.access import ID_PATTERN, MAX_ID_CHARS
 from zmqagents.http.agents import CURSOR_PATTERN, DEFAULT_PAGE, MAX_PAGE, TYPE_HEADER
 from zmqagents.http.ai_sdk.requests import ChatRequest
 from zmqagents.http.approvals import DEFAULT_APPROVALS, MAX_APPROVALS, ApprovalPage, DecisionBody
@@ -272,9 +272,7 @@ class OpenApiDocument:
         body: Schema | None = None,
     ) -> None:
         method, path = line.split()
-        schema = {**_ID, "pattern": SLASHED_ID_PATTERN} if path.startswith("/agents/") else _ID
-        keys = re.findall("{(.*?)}", path)
-        in_path = [{"in": "path", "name": key, "required": True, "schema": schema} for key in keys]
+        in_path = [{"in": "path", "name": key, "required": True, "schema": _ID} for key in re.findall("{(.*?)}", path)]
         operation = {
             "operationId": name,
             "summary": description.partition("\n")[0],

@@ -46,6 +46,11 @@ class AppSettings:
     retry: Retry | None = None
     retention_s: float | None = None
     allow_delete_me: bool = False
+    allows_slashes: bool = False
+    """Whether keys, job ids and signal names under ``/agents`` may have slashes. Only ``zmqagents dev`` sets this.
+
+    An application may rely on its clients not reaching such keys, or name files after keys.
+    """
 
     @property
     def has_user_limits(self) -> bool:

@@ -1,4 +1,4 @@
-"""An agent's key, a job's id and a signal's name may have slashes, which the URL has as %2F."""
+"""Under `zmqagents dev`, an agent's key, a job's id and a signal's name may have slashes, which the URL has as %2F."""
 
 from urllib.parse import quote
 
@@ -7,9 +7,11 @@ from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 from starlette.applications import Starlette
 from starlette.routing import Mount
 
-from tests.integration.http.servers import ASYNC, all_events, problem
+from tests.integration.http.servers import ASYNC, all_events, bearer_is_user, problem
 from zmqagents import wait_for_signal
 from zmqagents.http import user_key
+from zmqagents.http.app import assemble
+from zmqagents.http.settings import AppSettings
 
 
 class Door(RoutedAgent):
@@ -21,7 +23,15 @@ class Door(RoutedAgent):
 @pytest.fixture
 async def door(worker, serve):
     await Door.register(worker, "door", lambda: Door("Waits for the signal that it is sent"))
-    return await serve(worker, agents=["door"], wrap=lambda api: Starlette(routes=[Mount("/{tenant}/api", api)]))
+    api = assemble(worker, AppSettings(agents=["door"], authenticate=bearer_is_user, allows_slashes=True))
+    return await serve(worker, wrap=lambda _: Starlette(routes=[Mount("/{tenant}/api", api)]))
+
+
+async def test_other_servers_reach_no_key_with_a_slash(worker, serve):
+    await Door.register(worker, "door", lambda: Door("Opens"))
+    client = await serve(worker, agents=["door"], no_login=True)
+    assert (await client.post("/agents/door/a/calls/str", json="")).json() == "a: open"
+    assert problem(await client.post("/agents/door/a%2Fb/calls/str", json="")) == (404, "not-found")
 
 
 def url_of(key, *rest):

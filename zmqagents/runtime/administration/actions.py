@@ -26,7 +26,15 @@ from zmqagents.runtime.durable.core.message import DAY_MS, DurableMessage, Kind,
 from zmqagents.runtime.durable.hosts.heartbeats import live_clusters
 from zmqagents.runtime.durable.hosts.ownership import CLAIM_KEY, owner_in, set_owner
 from zmqagents.runtime.durable.retention import owns_anything
-from zmqagents.runtime.durable.store.approvals import Answer, Approval, OpenRequest, decide, read_all, send_signal
+from zmqagents.runtime.durable.store.approvals import (
+    Answer,
+    Approval,
+    OpenRequest,
+    decide,
+    outcome_of,
+    read_all,
+    send_signal,
+)
 from zmqagents.runtime.durable.store.journal_records import Signal, difference_of, is_resumable
 from zmqagents.runtime.durable.store.redo import prepare_redo, read_retry_cut
 from zmqagents.runtime.durable.store.storage import MessageStore
@@ -141,6 +149,13 @@ class Preview(Struct):
 
     repeats: Repeats
     risks: list[str]
+
+
+class Decided(Struct):
+    """A request that an operator has decided, and whether it was ``approved``, ``rejected`` or ``answered``."""
+
+    request: OpenRequest
+    outcome: str
 
 
 def _is_listed(entry: Entry) -> bool:
@@ -318,7 +333,7 @@ class Operator:
         *,
         agent: str | None = None,
         check: Callable[[Approval], None] = _accept,
-    ) -> OpenRequest:
+    ) -> Decided:
         """Decide a request as a member of its group. Raises JobError or InvalidAnswerError.
 
         Without ``agent``, the requests of all agents are searched.
@@ -339,7 +354,7 @@ class Operator:
         job = await decide(self._records, answer, check=check)
         if job is not None and job.is_idle:
             await self._records.swap_with_notice(job, job)  # fails only if a host has got ahead of us
-        return request
+        return Decided(request, outcome_of(request.approval.kind, answer.value))
 
     async def forget(self, agents: Sequence[str]) -> list[str]:
         """Delete all that the agents own. If some own nothing, return those instead, and delete nothing."""

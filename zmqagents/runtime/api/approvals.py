@@ -7,7 +7,6 @@ from zmqagents.runtime.durable.store.approvals import (
     OpenRequest,
     check_approval,
     check_group,
-    outcome_of,
 )
 from zmqagents.runtime.durable.store.journal_records import Guard
 from zmqagents.runtime.durable.store.turn_approvals import TurnApprovals
@@ -21,5 +20,4 @@ __all__ = [
     "TurnApprovals",
     "check_approval",
     "check_group",
-    "outcome_of",
 ]

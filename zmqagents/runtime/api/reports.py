@@ -1,7 +1,6 @@
 """The documents that describe an inspected agent, job or store."""
 
 from zmqagents.runtime.inspection.reports import (
-    Disclosure,
     HandlerReport,
     Inspection,
     InspectRequest,
@@ -17,7 +16,6 @@ from zmqagents.runtime.inspection.reports import (
 )
 
 __all__ = [
-    "Disclosure",
     "HandlerReport",
     "InspectRequest",
     "Inspection",
