@@ -30,7 +30,9 @@ async def search(
     messages: list[MessageSummary] = []
     requests: list[RequestSummary] = []
     scanned = 0
-    for _ in range(MAX_PAGES):
+    pages = 0
+    while True:
+        pages += 1
         found = await inspector.list_page(asked)
         page = found.listing
         if page is None:
@@ -42,10 +44,9 @@ async def search(
         count = len(messages) + len(requests)
         found.listing = replace(page, messages=messages, requests=requests, count=count, scanned=scanned)
         is_budget_spent = page.count < wanted.limit
-        if page.next is None or count >= wanted.limit or is_budget_spent:
-            break
+        if page.next is None or count >= wanted.limit or is_budget_spent or pages == MAX_PAGES:
+            return found
         asked = replace(asked, after=page.next)
-    return found
 
 
 def _unquoted(wanted: ListRequest) -> ListRequest:

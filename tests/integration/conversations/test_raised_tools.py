@@ -16,6 +16,8 @@ from zmqagents import JobCancelledError, ReplaceRefusedError, Retry
 from zmqagents.conversations import Conversation, Decision, ask, host
 from zmqagents.conversations.admission import DECLINED_LATE
 from zmqagents.conversations.hosting.short_form import EDITED_NOTE, RAISED_CLOSING
+from zmqagents.runtime.api.client import internals_of
+from zmqagents.runtime.api.inspection import list_requests
 from zmqagents.runtime.durable.attempt.handler import AttemptHandler
 from zmqagents.testing import AgentCluster
 
@@ -342,6 +344,8 @@ async def test_approver_can_decline_after_a_failed_approval(desk):
     await decide(desk.runtime, *await inbox(desk.runtime), True)
     await eventually(lambda: desk.payments)
     await within(_until_idle(desk.chat))
+    [listed] = await list_requests(internals_of(desk.runtime).records().store)
+    assert listed.note == "'bob' has approved this, but that turn did not finish: the tool may have acted"
     await decide(desk.runtime, *await inbox(desk.runtime), False)
     await within(_until_idle(desk.chat))
     assert desk.outcome() == (1, True)

@@ -1,15 +1,16 @@
 // One conversation: its turns as the server has them, and the message that is being written.
 
 import { Answers } from "./answers.js";
-import { RETRY_MS, newId, path, read, request, session } from "./api.js";
+import { RETRY_MS, path, read, request, session } from "./api.js";
 import { Changes } from "./changes.js";
 import { Draft } from "./draft.js";
 import { DroppedMessages } from "./dropped.js";
 import { hasCutOffTool, startOfExchange } from "./exchanges.js";
 import { History } from "./history.js";
+import { Outbox, replacedBy } from "./outbox.js";
 import { fieldOf } from "./schema.js";
 import { Steps } from "./steps.js";
-import { forget, recall, remember } from "./storage.js";
+import { forget } from "./storage.js";
 import { Transcript } from "./transcript.js";
 import { focusComposer, redraw, redrawFromEnd, sentence } from "./view.js";
 
@@ -54,8 +55,7 @@ export class Conversation {
   #refreshing = null;
   #isClosed = false;
   #isStale = false;
-  /** The turn whose response was lost: {id, content}. */
-  #unsent = null;
+  #outbox;
   /** The request whose failure the note reports: {note, isDone}. It may have arrived all the same. */
   #unconfirmed = null;
   #dropped;
@@ -77,6 +77,7 @@ export class Conversation {
     this.#history = new History(this.url);
     this.answers = new Answers(`${this.url}/answers`);
     this.#dropped = new DroppedMessages(`${this.url}/dropped`);
+    this.#outbox = new Outbox(`${this.url}/sent`);
     this.#message = new Draft(`${this.url}/draft`);
     this.#edit = new Draft(`${this.url}/edit`);
     this.refresh();
@@ -260,19 +261,14 @@ export class Conversation {
       if (this.note === this.#unconfirmed.note) this.note = "";
       this.#unconfirmed = null;
     }
-    const sent = recall(this.#sentKey);
+    const sent = this.#outbox.turn;
     if (!sent || !this.#has(sent.id)) return;
-    if (sent.draft === summaryOf(this.draft)) this.draft.clear(this.draft.text, this.draft.files);
-    this.#accepted(sent.replaces);
-  }
-
-  get #sentKey() {
-    return `${this.url}/sent`;
+    if (this.#outbox.isFrom(this.draft)) this.draft.clear(this.draft.text, this.draft.files);
+    this.#accepted(sent.replaced);
   }
 
   #accepted(replaced) {
-    forget(key => key === this.#sentKey);
-    this.#unsent = null;
+    this.#outbox.clear();
     this.answers.clear();
     this.#dropped.remove(replaced);
   }
@@ -326,15 +322,11 @@ export class Conversation {
       redraw();
       return false;
     }
-    // After a lost response, the same message has the same id, so that it runs once.
-    const content = JSON.stringify(body);
-    const id = this.#unsent?.content === content ? this.#unsent.id : newId();
-    const replaces = body.replaces ? [body.replaces, body.through] : [];
-    remember(this.#sentKey, { id, replaces, draft: draft && summaryOf(draft) });
+    const id = this.#outbox.add(body, draft);
     const response = await this.#change(this.#urlOf({ id }), { method: "PUT", body }, "Not sent", () => this.#has(id));
-    this.#unsent = mayHaveArrived(response) ? { id, content } : null;
+    if (!mayHaveArrived(response)) this.#outbox.clear();
     if (response.ok) {
-      this.#accepted(replaces);
+      this.#accepted(replacedBy(body));
       this.#begin({ id, input: body, replaces: body.replaces });
     } else if (response.body.code in CONFLICTS) {
       this.#explain(response.body, body);
@@ -539,9 +531,6 @@ const isOverdue = ({ expires }) => Date.parse(expires) <= Date.now();
 
 /** A proxy that gives up on the server responds with a 502 or a 504. */
 const mayHaveArrived = ({ status }) => status === 0 || status >= 500;
-
-/** Tells whether a draft has been edited. */
-const summaryOf = ({ text, json, fields, fileNames, replaces }) => JSON.stringify([text, json, fields, fileNames, replaces]);
 
 /** Null for an agent that takes text; undefined if the worker can't be asked. */
 async function formOf(name) {

@@ -5,8 +5,8 @@ import { AgentPanel } from "./agent.js";
 import { RETRY_MS, newId, path, read, request, session } from "./api.js";
 import { chatView } from "./chat.js";
 import { Conversation } from "./conversation.js";
+import { Inbox } from "./inbox.js";
 import { html } from "./lit-html.js";
-import { Inbox } from "./requests.js";
 import { code, focusComposer, iconButton, keyOf, mount, redraw, reject, sentence } from "./view.js";
 
 const PAGE_SIZE = 50;

@@ -22,7 +22,7 @@ from zmqagents.runtime.durable.core.entries import Entry, label_of, rerun_name_o
 from zmqagents.runtime.durable.core.message import NEVER_MS, DurableMessage, Kind, Payload
 from zmqagents.runtime.durable.core.redo import finished_work
 from zmqagents.runtime.durable.store import reminder_rows
-from zmqagents.runtime.durable.store.approvals import OpenRequest, described, read_all
+from zmqagents.runtime.durable.store.approvals import OpenRequest, described, outcome_of, read_all
 from zmqagents.runtime.durable.store.journal_records import JobHistory, difference_of, read_history
 from zmqagents.runtime.durable.store.redo import read_retry_cut
 from zmqagents.runtime.durable.store.storage import MessageStore, body_of, by_due_time
@@ -167,9 +167,19 @@ def request_summary_of(request: OpenRequest) -> RequestSummary:
         job=approval.job.job_id if approval.job is not None and approval.kind == "signal" else None,
         user=None if guard.requester is None else guard.requester.id,
         created=iso_time(approval.created_ms),
-        note=None if request.content.used_decision is None else described(request.content.used_decision),
+        note=_note_on(request),
         decided=None if approval.verdict is None else iso_time(approval.verdict.decided_ms),
     )
+
+
+def _note_on(request: OpenRequest) -> str | None:
+    """Return what the next approver must know of an open request that has been decided before."""
+    if request.content.used_decision is not None:
+        return described(request.content.used_decision)
+    verdict = request.approval.verdict
+    if verdict is None or outcome_of(request.approval.kind, request.content.answer) != "approved":
+        return None
+    return f"{verdict.user!r} has approved this, but that turn did not finish: the tool may have acted"
 
 
 async def _scan(report: StoredReport, pages: AsyncIterator[list[DurableMessage]]) -> list[DurableMessage]:
