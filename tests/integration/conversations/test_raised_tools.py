@@ -1,5 +1,6 @@
 """A tool pays, and then fails its turn. Its approval can still be withdrawn, and the model learns of it."""
 
+import asyncio
 from contextlib import suppress
 
 import pytest
@@ -16,6 +17,7 @@ from zmqagents import JobCancelledError, ReplaceRefusedError, Retry
 from zmqagents.conversations import Conversation, Decision, ask, host
 from zmqagents.conversations.admission import DECLINED_LATE
 from zmqagents.conversations.hosting.short_form import EDITED_NOTE, RAISED_CLOSING
+from zmqagents.conversations.messages import ConversationQuery
 from zmqagents.runtime.api.client import internals_of
 from zmqagents.runtime.api.inspection import list_requests
 from zmqagents.runtime.durable.attempt.handler import AttemptHandler
@@ -242,6 +244,17 @@ async def test_replacing_the_message_drops_the_failed_approval_with_its_exchange
     assert "<m1" not in desk.prompt
 
 
+@pytest.mark.parametrize("ending", ["replacement", "dismissal"])
+async def test_history_has_the_approval_although_the_model_is_to_forget_it(desk, ending):
+    request_id = await desk.fail_under_approval()
+    if ending == "dismissal":
+        await desk.chat.dismiss(keep=False)
+    else:
+        await desk.say("<m2>", replaces=(await desk.chat.history())[0].turn_id, force=True)
+    assert await answers_in(desk) == [({request_id: True}, True)]
+    assert all(entry.cancelled for entry in (await desk.chat.history())[:4])
+
+
 async def test_failed_call_keeps_its_approval_although_a_decline_reuses_its_id(desk):
     await desk.open()
     [request] = (await desk.say("<m1 refund>", turn_id="m1")).requests
@@ -252,7 +265,7 @@ async def test_failed_call_keeps_its_approval_although_a_decline_reuses_its_id(d
     assert [entry.turn_id for entry in (await desk.chat.history())[::2]] == ["m1", "a~failed", "a"]
 
 
-@pytest.mark.parametrize("ending", ["decline", "dismissal"])
+@pytest.mark.parametrize("ending", ["decline", "late decline", "dismissal"])
 async def test_history_keeps_an_approval_whose_job_an_operator_has_cancelled_in_the_tool(desk, ending):
     await desk.open()
     [request] = (await desk.say("<m1 refund>")).requests
@@ -260,7 +273,10 @@ async def test_history_keeps_an_approval_whose_job_an_operator_has_cancelled_in_
     turn = await desk.chat.answer({request.id: True})
     await eventually(lambda: desk.payments)
     await (await turn.job()).cancel()
-    if ending == "decline":
+    if ending == "late decline":
+        await within(_until_noted(desk))
+        await expire(desk.runtime, turn)
+    if "decline" in ending:
         await desk.say(answers={request.id: False})
     else:
         await desk.chat.dismiss()
@@ -352,6 +368,13 @@ async def test_approver_can_decline_after_a_failed_approval(desk):
     approval, withdrawal = (await desk.chat.history())[2::2]
     assert (list(approval.answers.values()), withdrawal.answers) == ([True], {})
     assert [decision.user for entry in (approval, withdrawal) for decision in entry.decisions.values()] == ["bob"] * 2
+
+
+async def _until_noted(desk):
+    """The handler of a cancelled job notes its end a moment later."""
+    asked, agent = ConversationQuery(), await desk.chat.agent_id()
+    while not (await desk.runtime.send_message(asked, agent)).has_raised:  # noqa: ASYNC110
+        await asyncio.sleep(0.01)
 
 
 async def _until_idle(chat):

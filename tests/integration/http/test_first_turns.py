@@ -168,6 +168,17 @@ async def test_turn_from_before_any_host_is_listed_and_renamed_but_a_stray_answe
     assert await all_listed(client, "late") == [("c", "Tea")]
 
 
+async def test_title_of_a_chat_that_never_ran_is_deleted_with_its_entry(client, worker):
+    chat = chat_of(worker, "late")
+    turn = await queued(chat, "Later")
+    await host(worker, PlainAgent(name="late"), adapter=KeepingAdapter)
+    assert await chat.update(title="Tea")
+    await (await turn.job()).cancel()
+    assert await all_listed(client, "late") == []
+    await chat.send("Anew")
+    assert await all_listed(client, "late") == [("c", "Anew")]
+
+
 async def test_title_is_that_of_the_turn_which_the_chat_shows_and_skips_what_is_no_users_text(client, worker):
     chat = chat_of(worker)
     await failed(chat, "crash first")

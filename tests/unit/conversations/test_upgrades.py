@@ -6,6 +6,7 @@ from zmqagents.conversations import TurnInput
 from zmqagents.conversations.history import begun_answers
 from zmqagents.conversations.history.stored_turns import entries_of
 from zmqagents.conversations.history.transcript import Transcript
+from zmqagents.conversations.messages import dump
 from zmqagents.conversations.replay.notes import TurnNotes
 from zmqagents.conversations.upgrades.records import with_approvals
 from zmqagents.conversations.upgrades.turn_format import TurnFormat
@@ -29,6 +30,15 @@ def test_approval_whose_tool_has_raised_under_0_13_0_gets_a_turn_in_the_history(
         {"order": 17},
         True,
     )
+
+
+def test_approval_that_has_failed_after_a_rollback_to_0_13_0_is_added_once():
+    asking = {"id": "m1", "finished": "2026-01-01T00:00:00Z", "response": {"requests": []}, "bytes": 20}
+    begun = [{"id": "a1", "input": {"answers": {"a": True, "b": False}}, "failed": True}]
+    phase = {"turns": 1, "ids": {}, "key": "k", "raised": {"a": None, "b": None}, "begun": begun}
+    once = Transcript.of({"revision": 1, "waiting": phase, "latest_turns": [asking]})
+    inputs = [turn["input"] for turn in Transcript.of(once.stored()).phase.begun]
+    assert inputs == [begun[0]["input"], dump(TurnInput(answers={"b": True}))]
 
 
 def test_turn_of_0_3_0_may_have_finished_tools_and_has_no_size():

@@ -29,7 +29,10 @@ def noted(transcript: Transcript, turn: StoredTurn, approved: Mapping[str, Any])
     begun = _other_than(turn["id"], turn["input"], phase.begun or ())
     if approved:
         begun.append(turn)
-    del begun[1 : 1 - MAX_BEGUN]  # the first approval stays
+    if len(begun) > MAX_BEGUN:  # the first approval of each request stays
+        repeats = (later for index, later in enumerate(begun) if _approved_in([later]) <= _approved_in(begun[:index]))
+        if (oldest := next(repeats, None)) is not None:
+            begun.remove(oldest)
     return replace(transcript, phase=phase.amended(raised={**(phase.raised or {}), **approved}, begun=begun))
 
 
@@ -55,6 +58,10 @@ def with_withdrawals(transcript: Transcript, given: TurnInput) -> TurnInput:
     withdrawn = {key: Decision() for key in approvals if key in begun and given.answers.get(key) is False}
     answers = {key: answer for key, answer in given.answers.items() if key not in withdrawn}
     return replace(given, answers=answers, decisions={**withdrawn, **given.decisions})
+
+
+def _approved_in(turns: Sequence[StoredTurn]) -> set[str]:
+    return {key for turn in turns for key, answer in turn["input"]["answers"].items() if answer is True}
 
 
 def _other_than(turn_id: str, given: Mapping[str, Any], begun: Sequence[StoredTurn]) -> list[StoredTurn]:

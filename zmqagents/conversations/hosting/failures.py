@@ -35,9 +35,7 @@ from zmqagents.errors import (
     StateError,
     StoreError,
 )
-from zmqagents.runtime.api.current_job import (
-    has_timed_out,
-)
+from zmqagents.runtime.api.current_job import was_cut_off_by
 from zmqagents.state.records import Write
 
 logger = Log()
@@ -127,18 +125,15 @@ class FailureRecorder:
         # No tool has finished under the approvers' decisions, so they may still decide otherwise.
         if run.revocations and not start.has_earlier_steps and turn.notes_after_failure() is None:
             await self._snapshot.approvers.unmark_decisions(run.revocations)
-        # The next answer can't repeat a tool, so it must not be refused once this job has expired.
-        # But if the job is cancelled in a tool, only that note leads the next answer to it.
-        is_cut_off = is_cancelled and turn.has_raised_in_tool and not has_timed_out()
-        if run.job is not None and not (answering.has_finished_tools(turn) or is_cut_off):
+        if run.job is not None:
             with suppress(StateError):  # it must not replace the turn's error; a late answer is then refused
-                await self.note_answering_job(None)
+                await self._end_answering_job(run, is_cancelled=is_cancelled)
         if turn.state_after_failure is not start.state:  # a graph has reset its count of missed answers
             with suppress(StateError):  # likewise; the next turn then starts where this one did
                 await self._snapshot.commit(turn.state_after_failure, self._snapshot.transcript)
         cause = turn.token.cause_of(error) if isinstance(error, Exception) else error
         # An attempt's timeout arrives as a cancellation. Any other of a job, such as a suspension, is no failure.
-        if isinstance(error, Exception) or has_timed_out() or (is_cancelled and not is_job(ctx)):
+        if isinstance(error, Exception) or was_cut_off_by("timeout") or (is_cancelled and not is_job(ctx)):
             try:
                 await self._note_failure(run, cause, ctx)
             except StateError as unnoted:
@@ -146,7 +141,7 @@ class FailureRecorder:
                 # Any other error, such as a state that is too large, would recur, and must not replace the turn's.
                 # Nor may a tool that has only raised get another attempt, in which it would run again.
                 has_tools = answering.has_finished_tools(turn)
-                if has_tools and isinstance(unnoted, StoreError) and not has_timed_out():
+                if has_tools and isinstance(unnoted, StoreError) and not was_cut_off_by("timeout"):
                     cause = unnoted
                 elif (has_tools or turn.has_raised_in_tool) and self._options.keep_failed:
                     logger.warning("turn-failure-unstored", _CANNOT_NOTE, self._id, turn.identity.id, unnoted)
@@ -158,12 +153,25 @@ class FailureRecorder:
         if self._snapshot.transcript.phase.job != job:
             await self._snapshot.commit(self._snapshot.state, self._snapshot.transcript.with_answering_job(job))
 
+    async def _end_answering_job(self, run: TurnRun, *, is_cancelled: bool) -> None:
+        """Commit what the next answer must know once this job has expired. Raises StateError."""
+        if is_cancelled and run.turn.has_raised_in_tool and not was_cut_off_by("timeout"):  # which is a failure
+            if not was_cut_off_by("cancellation"):  # it may yet be cancelled before its next attempt, and unseen
+                return
+            await self._note_begun_answer(run)
+        if not answering.has_finished_tools(run.turn):  # the next answer can't repeat one, and must not be refused
+            await self.note_answering_job(None)
+
+    async def _note_begun_answer(self, run: TurnRun) -> None:
+        if run.start.given.answers is not None:
+            begun = with_begun_answer(self._snapshot.transcript, run.request, run.turn.identity.id, run.start.given)
+            await self._snapshot.commit(self._snapshot.state, begun)
+
     async def _note_failure(self, run: TurnRun, error: BaseException, ctx: MessageContext) -> None:
         """Commit what the next message must know of a turn that has failed or lost its caller. Raises StateError."""
         request, start, turn = run.request, run.start, run.turn
-        if turn.has_raised_in_tool and start.given.answers is not None:
-            begun = with_begun_answer(self._snapshot.transcript, request, turn.identity.id, start.given)
-            await self._snapshot.commit(self._snapshot.state, begun)
+        if turn.has_raised_in_tool:
+            await self._note_begun_answer(run)
         transcript, turn_id = self._snapshot.transcript, turn.identity.id
         is_edit = bool(request.replaces) and start.transcript.revision != transcript.revision  # it began by a rollback
         is_message = isinstance(start.phase, Idle)

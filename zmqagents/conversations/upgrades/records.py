@@ -5,8 +5,11 @@ A fact that was never stored gets the value that can't make a tool run twice. Th
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+import json
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
+
+from zmqagents.conversations.messages import Decision, TurnInput, dump
 
 
 def upgraded_transcript(stored: Mapping[str, Any]) -> dict[str, Any]:
@@ -15,17 +18,32 @@ def upgraded_transcript(stored: Mapping[str, Any]) -> dict[str, Any]:
     if isinstance(waiting, list):  # releases 0.4.0 to 0.13.0 have wrapped a phase with approvers
         waiting = waiting[0]
     turns = list(map(_upgraded_turn, stored.get("latest_turns", ())))
-    if waiting and waiting.get("raised") and "begun" not in waiting:
-        waiting = {**waiting, "begun": [_begun_answer(waiting["raised"], asking=turns[0])]}
+    if waiting and waiting.get("raised"):
+        waiting = _with_begun_answer(waiting, exchange=turns[: waiting["turns"]])
     return {"revision": 0, "undo": None, **stored, "waiting": waiting, "latest_turns": turns}
 
 
-def _begun_answer(raised: Mapping[str, Any], asking: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a turn for approvals whose tool has failed. Up to release 0.13.0, their turn and time weren't stored."""
-    edited = {key: {"arguments": arguments} for key, arguments in raised.items() if arguments is not None}
-    given = {"answers": dict.fromkeys(raised, True), "decisions": edited}
-    flags = {"stopped": True, "failed": True, "raised": True}
-    return {"id": f"{asking['id']}~approved", "finished": asking["finished"], "input": given, **flags}
+def _with_begun_answer(waiting: Mapping[str, Any], exchange: Sequence[Mapping[str, Any]]) -> Mapping[str, Any]:
+    """Return a phase with a turn for the approvals whose tool has failed under release 0.13.0, which stores none.
+
+    That release may also have added some since a rollback. ``exchange`` has the newest turn first.
+    """
+    begun = waiting.get("begun", [])
+    answers = [turn["input"].get("answers", {}) for turn in (*begun, *exchange) if turn.get("failed")]
+    missing = {key: value for key, value in waiting["raised"].items() if not any(one.get(key) for one in answers)}
+    if not missing:
+        return waiting
+    edited = {key: Decision(arguments=arguments) for key, arguments in missing.items() if arguments is not None}
+    turn = {
+        "id": f"{exchange[0]['id']}~approved-{len(answers) + 1}",
+        "finished": exchange[0]["finished"],
+        "input": dump(TurnInput(answers=dict.fromkeys(missing, True), decisions=edited)),
+        "response": {},
+        "stopped": True,
+        "failed": True,
+        "raised": True,
+    }
+    return {**waiting, "begun": [*begun, {**turn, "bytes": len(json.dumps(turn))}]}
 
 
 def _upgraded_turn(turn: dict[str, Any]) -> dict[str, Any]:

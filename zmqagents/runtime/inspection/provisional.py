@@ -23,7 +23,7 @@ from zmqagents.runtime.activations.summaries import StateSummary, updated_at
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.jobs.listing import rank_of
 from zmqagents.runtime.durable.store.storage import MessageStore, body_of, by_prefix, messages_in
-from zmqagents.runtime.schema import RECEIPT, key_of
+from zmqagents.runtime.schema import RECEIPT, key_of, labels_of
 from zmqagents.state.records import StoredRecord, Transaction, Write
 
 MAX_CACHED_TITLES = 10_000
@@ -44,7 +44,7 @@ class ProvisionalEntries:
     async def summaries(self, entries: Sequence[StoredRecord]) -> list[StateSummary]:
         """Return the summaries of those conversations that are to be listed. Raises StoreError."""
         found: list[StateSummary] = []
-        obsolete: list[StoredRecord] = []
+        deletions: list[Transaction] = []
         for start in range(0, len(entries), MAX_READ_TOGETHER):
             page = entries[start : start + MAX_READ_TOGETHER]
             agents = [RECEIPT.agent_in(entry.key) for entry in page]
@@ -52,16 +52,17 @@ class ProvisionalEntries:
             # After the jobs, so that a turn which succeeds meanwhile is in at least one of the two.
             committed = await gather_all(map(self._read_summary, agents))
             for entry, agent, title, summary in zip(page, agents, titles, committed, strict=True):
+                # A turn that is queued meanwhile changes the entry's version, and so fails its deletion.
+                deletion = Write(entry.key, entry.version, None)
                 if summary is not None and summary.updated:
                     found.append(summary)
-                    obsolete.append(entry)
-                elif title is None:
-                    obsolete.append(entry)
+                    deletions.append(Transaction([deletion]))
+                elif title is None:  # without a state, nothing else would ever delete its title and metadata
+                    labels = [Write(labels_of(agent), None, None)] if summary is None else []
+                    deletions.append(Transaction([deletion, *labels]))
                 else:
                     found.append(StateSummary(agent, 0, updated_at(entry.due_ms), title))
-        if obsolete:
-            # A turn that is queued meanwhile changes the entry's version, and so fails its deletion.
-            deletions = [Transaction([Write(entry.key, entry.version, None)]) for entry in obsolete]
+        if deletions:
             with suppress(StoreError):  # it only saves later listings work
                 await self._states.store.transact(deletions)
         return found
