@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 from playwright.async_api import expect
+from pydantic_ai import Tool
 
 from tests.integration.conversations import shops
 from tests.integration.conversations.conformance.script import Log, call, plan
@@ -34,6 +35,8 @@ class Bank:
         self.paid = []
         self.trouble = None
         self.approvers = None
+        self.is_native = False
+        self.bad_orders = set()
 
     async def host(self, runtime, build=shops.pydantic_ai):
         async def refund(order: int) -> str:
@@ -45,13 +48,14 @@ class Bank:
         async def pay(order: int) -> str:
             """Pays without asking."""
             self.paid.append(order)
-            if self.trouble == "raises":
+            if self.trouble == "raises" or order in self.bad_orders:
                 raise RuntimeError("the bank has not responded")
             if self.trouble == "hangs":
                 await asyncio.Event().wait()
             return f"Order {order} is refunded."
 
-        await host(runtime, build([refund, pay]), name="cashier")
+        tools = [refund, Tool(pay, requires_approval=True) if self.is_native else pay]
+        await host(runtime, build(tools), name="cashier")
 
 
 @pytest.fixture
@@ -154,6 +158,44 @@ async def test_approvers_cards_stay_in_place_whoever_decides(worker, bank, visit
     await button(card(page, 43), "Decline").click()
     await expect(page.locator(".request")).to_have_count(0)
     await eventually(lambda: bank.paid == [41])
+
+
+async def test_call_is_shown_as_declined_whichever_approver_decides_last(worker, bank, chat, visit):
+    bank.approvers = "managers"
+    await bank.host(worker)
+    await (await chat.submit(refunds(41, 42), user="ann")).result()
+    page, own = await visit(user="bob"), await visit()
+    await button(card(page, 42), "Decline").click()
+    await expect(answers(own)).to_have_count(1)
+    await button(card(page, 41), "Approve").click()
+    await expect(own.locator(".tool.declined")).to_have_count(1)
+    await expect(own.locator(".tool.done")).to_contain_text("41")
+
+
+async def test_edited_arguments_outlast_a_reload_and_the_history_names_the_call(worker, bank, visit):
+    bank.is_native = True
+    await bank.host(worker)
+    page = await visit()
+    await say(page, plan("pay", [call("pay", order=41)]))
+    await page.get_by_text("Edit the arguments").click()
+    await page.get_by_label("Arguments").fill('{"order": 9}')
+    await page.get_by_label("Reason").fill("A typo")
+    await page.reload()
+    await expect(page.get_by_label("Arguments")).to_be_visible()
+    await button(page, "Approve").click()
+    await expect(answers(page)).to_have_text(['Approved with {"order":9}: A typo'])
+    await expect(page.locator(".answered")).to_have_text('pay {"order":41}')
+    await eventually(lambda: bank.paid == [9])
+
+
+async def test_approver_learns_that_continuing_repeats_the_tool_that_has_raised(worker, bank, chat, visit):
+    bank.approvers, bank.bad_orders = "managers", {42}
+    await bank.host(worker)
+    await (await chat.submit(plan("refund", [call("refund", order=41)], [call("pay", order=42)]), user="ann")).result()
+    page = await visit(user="bob")
+    await button(page, "Approve").click()
+    await expect(button(page, "Continue the turn")).to_be_visible()
+    await expect(card(page, 41)).to_contain_text("runs again, although it may have acted")
 
 
 async def approve_and_fail(worker, bank, visit, build=shops.pydantic_ai):

@@ -9,6 +9,7 @@ import { decisionText, deadline, isReview, requestCard } from "./requests.js";
 import { asLine, asText, code, copyButton, iconButton, keyed, keyedList, memo, preview, sentence } from "./view.js";
 
 const THOUGHT_CHARS = 200; // of the end of a model's reasoning, in which its latest sentence is sought
+const CALL_CHARS = 200; // of the arguments that tell one approval of a tool from another
 const IN_DOUBT = "A tool had begun when this turn ended, and may have acted.";
 
 export function chatView(chat, inbox) {
@@ -151,10 +152,12 @@ function answersView({ answers, decisions = {} }, asked, begun) {
     const text = decisionText(request, answer, decisions[id], isWithdrawal);
     const subject = isReview(request)
       ? html`<div class="message agent">${markdown(request.text)}</div>`
-      : html`<small class="answered">${request?.text || request?.tool}</small>`;
+      : html`<small class="answered">${request ? request.text || callOf(request) : null}</small>`;
     return html`${subject}<p class="message user">${text}</p>`;
   });
 }
+
+const callOf = ({ tool, arguments: given }) => `${tool ?? ""} ${given ? asLine(given).slice(0, CALL_CHARS) : ""}`.trim();
 
 function inputView({ text, files = [], data = null }, key) {
   return html`
@@ -233,7 +236,7 @@ const ownRequests = chat => (chat.isAnswerBinding ? [] : chat.requests.filter(as
 function ownCard(chat, asked) {
   const { id } = asked;
   const isBegun = chat.begunRequests.includes(id);
-  const options = { isBegun };
+  const options = { isBegun, storageKey: chat.answers.keyOfTyped(id) };
   if (chat.answers.has(id)) {
     const answer = chat.answers.get(id);
     options.outcome = decisionText(asked, answer, undefined, isBegun && asked.kind === "approval" && !approves(answer));

@@ -232,7 +232,7 @@ export class Conversation {
     this.#setTurns(stored.failed_turn && this.#withTranscript(stored.failed_turn));
     this.requests = stored.requests;
     this.begunRequests = stored.begun_requests ?? [];
-    if (!this.requests.length) this.answers.clear();
+    this.answers.retain(this.requests);
     this.#noteDropped();
     this.#replaceable = stored.replaceable ?? [];
     this.isLoaded = true;

@@ -27,11 +27,11 @@ export function hasCutOffTool({ input, response }, index, turns) {
 /** The status of a call in this turn, which is one of `turns`. */
 export function statusOfCall(call, turn, turns, isActive) {
   const index = turns.indexOf(turn);
-  if (call.has_result) return refusalOf(call, turn, turns[index - 1]) ?? (call.is_error ? "failed" : "done");
+  if (call.has_result) return refusalOf(call, turn, turns.slice(startOfExchange(turns, index), index)) ?? (call.is_error ? "failed" : "done");
   if (isActive) return "running";
   if (turn.response?.dismissed) return "dismissed";
   if (!turn.response?.requests.length) return "cut off";
-  const requests = approvalsOf(call, turn);
+  const requests = approvalsOf(call, [turn]);
   const hasBegunIn = later =>
     isInDoubt(later) &&
     requests.some(asked => approves(later.input.answers?.[asked.id])) &&
@@ -39,14 +39,14 @@ export function statusOfCall(call, turn, turns, isActive) {
   return turns.slice(index + 1).some(hasBegunIn) ? "may have acted" : "asked";
 }
 
-function approvalsOf(call, asking) {
-  return (asking?.response?.requests ?? []).filter(asked => asked.kind === "approval" && asked.tool_call_id === call.id);
+function approvalsOf(call, turns) {
+  return turns.flatMap(turn => turn.response?.requests ?? []).filter(asked => asked.kind === "approval" && asked.tool_call_id === call.id);
 }
 
 /** A call that gets a no has a result too. Some providers repeat ids, so that is only the first with its id. */
-function refusalOf(call, turn, asking) {
+function refusalOf(call, turn, earlier) {
   const { answers, decisions = {} } = turn.input;
-  const [asked] = approvalsOf(call, asking);
+  const asked = approvalsOf(call, earlier).at(-1); // if approvers decide singly, the last turn lists only some
   if (!answers || !asked || partsOf(turn).find(part => part.id === call.id && part.has_result) !== call) return null;
   if (asked.id in answers) return approves(answers[asked.id]) ? null : "declined";
   return asked.id in decisions ? "not run again" : null;

@@ -4,9 +4,12 @@ import { path, read, request, session } from "./api.js";
 import { approves } from "./exchanges.js";
 import { html } from "./lit-html.js";
 import { decisionText, requestCard } from "./requests.js";
+import { forget } from "./storage.js";
 import { redraw, sentence } from "./view.js";
 
 const MAX_CLOSED = 50; // cards, in an inbox that never empties
+
+const storageKeyOf = asked => `inbox ${asked.id}`;
 
 export class Inbox {
   /** In dev, each has its `agent` and `job` too. Those with `isClosed` stay while any is open. */
@@ -49,6 +52,8 @@ export class Inbox {
     const byId = new Map(this.approvals.map(asked => [asked.id, { ...asked, isClosed: true }]));
     for (const asked of open) byId.set(asked.id, asked);
     const all = [...byId.values()];
+    const closed = this.approvals.filter(asked => !asked.isClosed && byId.get(asked.id).isClosed).map(storageKeyOf);
+    if (closed.length) forget(key => closed.includes(key));
     const surplus = all.filter(asked => asked.isClosed).slice(0, -MAX_CLOSED);
     this.approvals = open.length ? all.filter(asked => !surplus.includes(asked)) : [];
     for (const [id, { isSending }] of this.#decisions) {
@@ -97,7 +102,8 @@ export class Inbox {
   #cards(approvals, originOf) {
     return approvals.map(asked => {
       const heading = [`For ${asked.group}${asked.user ? `, from ${asked.user}` : ""}`, ...originOf(asked)].filter(Boolean).join(" · ");
-      return requestCard(`inbox ${asked.id}`, asked, answer => this.decide(asked.id, answer), { heading, outcome: this.#outcomeOf(asked) });
+      const options = { heading, outcome: this.#outcomeOf(asked), storageKey: storageKeyOf(asked) };
+      return requestCard(`inbox ${asked.id}`, asked, answer => this.decide(asked.id, answer), options);
     });
   }
 

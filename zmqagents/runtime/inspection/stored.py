@@ -175,7 +175,7 @@ def request_summary_of(request: OpenRequest) -> RequestSummary:
 def _note_on(request: OpenRequest) -> str | None:
     """Return what the next approver must know of an open request that has been decided before."""
     if request.content.used_decision is not None:
-        return described(request.content.used_decision)
+        return f"{described(request.content.used_decision)}; one that has failed runs again, although it may have acted"
     verdict = request.approval.verdict
     if verdict is None or outcome_of(request.approval.kind, request.content.answer) != "approved":
         return None
