@@ -297,7 +297,7 @@ async def test_page_for_nextjs_returns_to_a_running_answer_more_often_than_a_bro
         await tab.click("New chat")
         await tab.has_paragraphs()
         async with tab.page.expect_response("**/stream"):
-            await tab.page.get_by_role("link", name="Untitled").click()
+            await tab.page.get_by_role("link", name=re.compile(r"^(wait |Untitled)")).click()
     await tab.click("Stop")
     await tab.lists(re.compile(r"^wait "))  # the title cuts off a long path
 

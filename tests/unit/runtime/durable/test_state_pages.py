@@ -11,6 +11,7 @@ from tests.support.messages import Number
 from zmqagents.runtime.administration.backup import agents_of
 from zmqagents.runtime.durable.store import state_pages
 from zmqagents.runtime.inspection.listing import _owners_requests
+from zmqagents.runtime.inspection.reports import ListRequest
 from zmqagents.state import Change
 from zmqagents.state.chunks import digests_in
 
@@ -70,7 +71,7 @@ async def test_export_reads_few_states_ahead_and_misses_none(store):
 
 async def test_search_for_open_requests_reads_few_states_ahead(store):
     loaded, scanned = watch_loads(store), 0
-    async for _ in _owners_requests(store, "album/", after="album/04"):
+    async for _ in _owners_requests(store, ListRequest("approvals", agent="album/"), after="album/04"):
         assert 1 <= len(loaded) - scanned <= 4
         scanned += 1
     assert scanned == ALBUMS - 5
