@@ -353,3 +353,16 @@ async def test_menu_of_a_phone_stays_open_for_renaming_and_its_escape_stops_no_t
     await expect(menu).to_be_hidden()
     await expect(user.button("Menu")).to_be_focused()
     await user.button("Stop").click()
+
+
+async def test_two_tabs_share_the_decisions_that_are_not_sent_yet(user):
+    await user.open("counter")
+    await user.say("ask")
+    other = await user.page.context.new_page()
+    await other.goto(user.page.url)
+    await expect(other.locator(".request")).to_have_count(3)
+    await user.page.locator(".request", has_text="tea").get_by_role("button", name="Approve").click()
+    await other.locator(".request", has_text="cups").get_by_role("button", name="Decline").click()
+    await user.page.reload()
+    for tab in (user.page, other):
+        await expect(tab.locator(".request").get_by_role("status")).to_have_text(["Approved", "Declined", ""])

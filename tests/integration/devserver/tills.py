@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from autogen_core import MessageContext, RoutedAgent, rpc
 
 from zmqagents import send_part, step, wait_for_signal
-from zmqagents.conversations import Adapter, TurnResponse, TurnResult, host
+from zmqagents.conversations import Adapter, InputRequest, TurnResponse, TurnResult, host
 
 
 @dataclass
@@ -40,6 +40,9 @@ class Counter(Adapter[str]):
     async def run(self, turn):
         if turn.input.text == "wait":
             await asyncio.Event().wait()  # until it is stopped
+        if turn.input.text == "ask":
+            requests = tuple(InputRequest(name, "approval", f"Charge {name}?") for name in ("tea", "cups", "pots"))
+            return TurnResult(None, TurnResponse(requests=requests))
         return TurnResult(None, TurnResponse(f"{turn.input.text}: {[len(file.content) for file in turn.input.files]}"))
 
 

@@ -28,7 +28,7 @@ const add = (counts, name, count) => counts.set(name, (counts.get(name) ?? 0) + 
 
 const byKey = (rows) => new Map((rows ?? []).map((row) => [keyOf(row), row]));
 
-// The rows of one list: what has been counted since an earlier sample, and the rate since a recent one.
+// The rows of one list: what has been counted since an earlier sample, its mean rate, and the rate since a recent one.
 function changes(before, recent, now, list) {
   const seconds = (now.now_ms - recent.now_ms) / 1_000;
   const [old, young] = [byKey(before[list]), byKey(recent[list])];
@@ -37,7 +37,8 @@ function changes(before, recent, now, list) {
     const rate = ((row.count ?? 0) - (young.get(keyOf(row))?.count ?? 0)) / seconds;
     const latencies = row.error === CANCELLED ? new Map() : since(was, row);
     const count = (row.count ?? 0) - (was?.count ?? 0);
-    return { ...row, sender: row.sender ?? "", error: row.error ?? "", running: row.running ?? 0, count, rate, latencies };
+    const meanRate = (1_000 * count) / (now.now_ms - before.now_ms);
+    return { ...row, sender: row.sender ?? "", error: row.error ?? "", running: row.running ?? 0, count, rate, meanRate, latencies };
   });
 }
 
@@ -200,7 +201,7 @@ export class Cluster {
     const edges = new Map();
     const type = (name) => {
       if (!this.types.has(name)) {
-        this.types.set(name, { name, agents: 0, processes: new Set(), rate: 0, latencies: new Map(), cancelled: 0, running: 0, waiting: 0, count: 0, failed: 0, errors: new Map(), failedOn: new Map(), calls: new Map() });
+        this.types.set(name, { name, agents: 0, processes: new Set(), meanRate: 0, latencies: new Map(), cancelled: 0, running: 0, waiting: 0, count: 0, failed: 0, errors: new Map(), failedOn: new Map(), calls: new Map() });
       }
       return this.types.get(name);
     };
@@ -219,7 +220,7 @@ export class Cluster {
       }
       for (const row of process.handled) {
         const of = type(row.to);
-        of.rate += row.rate;
+        of.meanRate += row.meanRate;
         of.count += row.count;
         of.running += row.running;
         if (row.error === CANCELLED) of.cancelled += row.count;

@@ -219,11 +219,11 @@ export class Page {
   }
 
   types() {
-    const all = [...this.cluster.types.values()].filter((type) => type.agents || type.count || type.waiting || type.processes.size).sort((a, b) => b.rate - a.rate || a.name.localeCompare(b.name));
+    const all = [...this.cluster.types.values()].filter((type) => type.agents || type.count || type.waiting || type.processes.size).sort((a, b) => b.meanRate - a.meanRate || a.name.localeCompare(b.name));
     return html`<div class="scroll"><table class="types"><thead><tr><th>Agent type</th><th class="n">agents</th><th class="n">hosts</th><th class="n">msg/s</th><th class="n">median</th><th class="n">p99</th>
       <th class="optional">1 ms … 1 min</th><th class="n">running</th><th class="n">queued</th><th class="n">cancelled</th><th class="n">failed</th></tr></thead><tbody>${keyed(all, (type) => type.name, (type) => {
         const failed = type.count ? type.failed / type.count : 0;
-        return html`<tr>${typeCell(type.name)}<td class="n">${count(type.agents)}</td><td class="n">${type.processes.size}</td><td class="n">${count(type.rate)}</td>
+        return html`<tr>${typeCell(type.name)}<td class="n">${count(type.agents)}</td><td class="n">${type.processes.size}</td><td class="n">${count(type.meanRate)}</td>
           <td class="n">${duration(percentile(type.latencies, 50))}</td><td class="n">${duration(percentile(type.latencies, 99))}</td><td class="optional">${this.spread(type)}</td>
           <td class="n">${count(type.running)}</td><td class="n ${type.waiting ? "warm" : "calm"}">${count(type.waiting)}</td><td class="n calm">${count(type.cancelled)}</td><td class="n ${failed >= 0.01 ? "hot" : "calm"}">${percent(failed)}</td></tr>`;
       })}</tbody></table></div>`;
