@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import suppress
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -16,6 +17,7 @@ from tests.unit.runtime.durable.steps.test_users import ANN, decide, inbox
 from zmqagents import JobCancelledError, ReplaceRefusedError, Retry
 from zmqagents.conversations import Conversation, Decision, ask, host
 from zmqagents.conversations.admission import DECLINED_LATE
+from zmqagents.conversations.hosting.failures import FailureRecorder
 from zmqagents.conversations.hosting.short_form import EDITED_NOTE, RAISED_CLOSING
 from zmqagents.conversations.messages import ConversationQuery
 from zmqagents.runtime.api.client import internals_of
@@ -282,6 +284,22 @@ async def test_history_keeps_an_approval_whose_job_an_operator_has_cancelled_in_
         await desk.chat.dismiss()
         await desk.say("<m2>")
     assert ((await answers_in(desk))[0], desk.outcome()) == (({request.id: True}, True), (1, True))
+
+
+@pytest.mark.parametrize("ending", ["decline", "dismissal"])
+async def test_history_keeps_an_approval_whose_host_has_not_seen_its_job_end(desk, monkeypatch, ending):
+    monkeypatch.setattr(FailureRecorder, "_end_answering_job", AsyncMock())  # as if its worker had crashed
+    await desk.open()
+    [request] = (await desk.say("<m1 refund>")).requests
+    desk.log.add("bank hangs")
+    turn = await desk.chat.answer({request.id: True})
+    await eventually(lambda: desk.payments)
+    await (await turn.job()).cancel()
+    if ending == "decline":
+        await desk.say(answers={request.id: False})
+    else:
+        await desk.chat.dismiss()
+    assert (await answers_in(desk))[0] == ({request.id: True}, True)
 
 
 async def test_same_approval_runs_the_tool_again(each_desk):

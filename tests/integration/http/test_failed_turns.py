@@ -9,6 +9,7 @@ from tests.integration.http.cashier import Cashier
 from tests.integration.http.servers import BOB, all_events, problem
 from zmqagents.conversations import Conversation
 from zmqagents.http import user_key
+from zmqagents.runtime.context import running_handler
 from zmqagents.runtime.durable.jobs.listing import JobFinder
 
 CHAT = "/conversations/cashier/c"
@@ -117,11 +118,12 @@ async def test_finding_and_retrying_a_failed_turn_lists_only_the_newest_jobs(cli
 
     async def observed(*arguments):
         jobs = await newest(*arguments)
-        listed.update(job.id for job in jobs)
+        if running_handler() is None:  # the retried turn may have begun, and makes a search of its own
+            listed.update(job.id for job in jobs)
         return jobs
 
     monkeypatch.setattr(JobFinder, "newest", observed)
     assert (await failed_turn(client))["id"] == "m1"
     assert (await client.post(f"{CHAT}/turns/m1/retry")).status_code == 202
-    await all_events(client, f"{CHAT}/turns/m1/events")  # the retry's host looks one job further back
-    assert {"m1", "earlier4"} <= listed <= {"m1", "earlier4", "earlier3"}
+    await all_events(client, f"{CHAT}/turns/m1/events")
+    assert listed == {"m1", "earlier4"}

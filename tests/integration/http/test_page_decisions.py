@@ -318,3 +318,16 @@ async def test_message_whose_response_was_lost_is_no_longer_called_unsent_once_i
     await ends_with(page, "pay")
     await expect(page.locator(".composer output")).to_have_text("")
     await expect(page.get_by_label("Message", exact=True)).to_have_value("")
+
+
+async def test_message_that_is_sent_again_after_a_reload_has_the_id_of_the_lost_one(worker, cashier, visit):
+    await cashier.host(worker)
+    page, urls = await visit(), []
+    page.on("request", lambda request: request.method == "PUT" and urls.append(request.url))
+    await page.route("**/turns/*", lambda route: route.abort(), times=1)
+    await say(page, "pay")
+    await expect(page.locator(".composer output")).to_contain_text("Not sent")
+    await page.reload()
+    await button(page, "Send").click()
+    await ends_with(page, "pay")
+    assert urls == [urls[0]] * 2

@@ -1,13 +1,13 @@
 // A Core agent: a form for each of its messages. They are sent as jobs, which have steps and outlive a reload.
 
-import { follow, newId, path, read, request, session } from "./api.js";
+import { follow, path, read, request, session } from "./api.js";
 import { dataFields, losses } from "./composer.js";
 import { Draft } from "./draft.js";
 import { html } from "./lit-html.js";
+import { Outbox, mayHaveArrived } from "./outbox.js";
 import { requestCard } from "./requests.js";
 import { fieldOf } from "./schema.js";
 import { Steps } from "./steps.js";
-import { forget, recall, remember } from "./storage.js";
 import { asLine, code, keyed, preview, redraw, redrawNextFrame, sentence, submitOnEnter } from "./view.js";
 
 const DEFAULT_KEY = "default";
@@ -27,6 +27,8 @@ export class AgentPanel {
   #moved;
   /** Why the key can't be used. */
   #keyProblem = "";
+  /** By agent key. */
+  #outboxes = new Map();
   #stream = null;
   #listings = 0;
 
@@ -59,9 +61,9 @@ export class AgentPanel {
     return this.key === "." || this.key === "..";
   }
 
-  /** Where the latest message or signal is stored, as {id, content}, until the server is known to have it. */
-  get #unconfirmedKey() {
-    return `${path("agents", this.name, this.key)} unconfirmed`;
+  get #outbox() {
+    if (!this.#outboxes.has(this.key)) this.#outboxes.set(this.key, new Outbox(`${path("agents", this.name, this.key)} sent`));
+    return this.#outboxes.get(this.key);
   }
 
   get agent() {
@@ -125,10 +127,9 @@ export class AgentPanel {
   #show(jobs) {
     this.jobs = jobs;
     this.#follow(jobs[0]);
-    const stored = this.#unconfirmedKey;
-    const unconfirmed = recall(stored);
-    if (jobs.some(job => job.status.id === unconfirmed?.id)) {
-      forget(key => key === stored); // only its response was lost
+    const sent = this.#outbox.entry;
+    if (jobs.some(job => job.status.id === sent?.id)) {
+      this.#outbox.clear(); // only its response was lost
       this.note = "";
     }
   }
@@ -152,23 +153,20 @@ export class AgentPanel {
     this.#stream = { job, events };
   }
 
-  /** Sends a message or a signal. After a lost response, the same one has the same id, so that it counts once. */
+  /** Sends a message or a signal. */
   async #post(url, body, headers) {
-    const stored = this.#unconfirmedKey;
-    const content = JSON.stringify([url, body]);
-    const unconfirmed = recall(stored);
-    const id = unconfirmed?.content === content ? unconfirmed.id : newId();
-    remember(stored, { id, content });
+    const outbox = this.#outbox;
+    const id = outbox.add([url, body]);
     this.isSending = true;
     this.note = "";
     redraw();
     const response = await request(url, { method: "POST", body, headers: { ...headers, "Idempotency-Key": id } });
-    const isUnconfirmed = () => recall(stored)?.id === id;
-    if (response.status === 0 || response.status >= 500) {
+    const isUnconfirmed = () => outbox.entry?.id === id;
+    if (mayHaveArrived(response)) {
       await this.#list(); // it may have arrived, and then its job confirms it
       if (isUnconfirmed()) this.note = `${sentence(response.body.detail)} If you send it again, it counts only once.`;
     } else {
-      if (isUnconfirmed()) forget(key => key === stored);
+      outbox.clear();
       this.#report(response);
     }
     this.isSending = false;

@@ -7,7 +7,7 @@ import { Draft } from "./draft.js";
 import { DroppedMessages } from "./dropped.js";
 import { hasCutOffTool, startOfExchange } from "./exchanges.js";
 import { History } from "./history.js";
-import { Outbox, replacedBy } from "./outbox.js";
+import { Outbox, mayHaveArrived } from "./outbox.js";
 import { fieldOf } from "./schema.js";
 import { Steps } from "./steps.js";
 import { forget } from "./storage.js";
@@ -261,9 +261,9 @@ export class Conversation {
       if (this.note === this.#unconfirmed.note) this.note = "";
       this.#unconfirmed = null;
     }
-    const sent = this.#outbox.turn;
+    const sent = this.#outbox.entry;
     if (!sent || !this.#has(sent.id)) return;
-    if (this.#outbox.isFrom(this.draft)) this.draft.clear(this.draft.text, this.draft.files);
+    if (sent.draft === this.draft.summary) this.draft.clear(this.draft.text, this.draft.files);
     this.#accepted(sent.replaced);
   }
 
@@ -322,11 +322,12 @@ export class Conversation {
       redraw();
       return false;
     }
-    const id = this.#outbox.add(body, draft);
+    const replaced = body.replaces ? [body.replaces, body.through] : [];
+    const id = this.#outbox.add(body, { replaced, draft: draft?.summary });
     const response = await this.#change(this.#urlOf({ id }), { method: "PUT", body }, "Not sent", () => this.#has(id));
     if (!mayHaveArrived(response)) this.#outbox.clear();
     if (response.ok) {
-      this.#accepted(replacedBy(body));
+      this.#accepted(replaced);
       this.#begin({ id, input: body, replaces: body.replaces });
     } else if (response.body.code in CONFLICTS) {
       this.#explain(response.body, body);
@@ -528,9 +529,6 @@ export class Conversation {
 }
 
 const isOverdue = ({ expires }) => Date.parse(expires) <= Date.now();
-
-/** A proxy that gives up on the server responds with a 502 or a 504. */
-const mayHaveArrived = ({ status }) => status === 0 || status >= 500;
 
 /** Null for an agent that takes text; undefined if the worker can't be asked. */
 async function formOf(name) {

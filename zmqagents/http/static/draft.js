@@ -61,6 +61,11 @@ export class Draft {
     return [...[...this.#restoring, ...this.files].map(nameOf), ...this.lostFiles].sort();
   }
 
+  /** A text that changes with each edit. */
+  get summary() {
+    return JSON.stringify([this.text, this.json, this.fields, this.fileNames, this.replaces]);
+  }
+
   get isEmpty() {
     return !this.text && !this.fileNames.length && !this.json && !Object.values(this.fields).some(Boolean);
   }
