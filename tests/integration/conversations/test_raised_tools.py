@@ -71,6 +71,16 @@ class Desk:
         await self.fail(answers={request.id: True})
         return request.id
 
+    async def cancel_under_approval(self):
+        """Cancels the job as an operator does, once its tool has paid. Returns the request and the turn."""
+        await self.open()
+        [request] = (await self.say("<m1 refund>")).requests
+        self.log.add("bank hangs")
+        turn = await self.chat.answer({request.id: True})
+        await eventually(lambda: self.payments)
+        await (await turn.job()).cancel()
+        return request, turn
+
     @property
     def payments(self):
         return sum(line.startswith("did ") for line in self.log.lines())
@@ -269,12 +279,7 @@ async def test_failed_call_keeps_its_approval_although_a_decline_reuses_its_id(d
 
 @pytest.mark.parametrize("ending", ["decline", "late decline", "dismissal"])
 async def test_history_keeps_an_approval_whose_job_an_operator_has_cancelled_in_the_tool(desk, ending):
-    await desk.open()
-    [request] = (await desk.say("<m1 refund>")).requests
-    desk.log.add("bank hangs")
-    turn = await desk.chat.answer({request.id: True})
-    await eventually(lambda: desk.payments)
-    await (await turn.job()).cancel()
+    request, turn = await desk.cancel_under_approval()
     if ending == "late decline":
         await within(_until_noted(desk))
         await expire(desk.runtime, turn)
@@ -289,12 +294,7 @@ async def test_history_keeps_an_approval_whose_job_an_operator_has_cancelled_in_
 @pytest.mark.parametrize("ending", ["decline", "dismissal"])
 async def test_history_keeps_an_approval_whose_host_has_not_seen_its_job_end(desk, monkeypatch, ending):
     monkeypatch.setattr(FailureRecorder, "_end_answering_job", AsyncMock())  # as if its worker had crashed
-    await desk.open()
-    [request] = (await desk.say("<m1 refund>")).requests
-    desk.log.add("bank hangs")
-    turn = await desk.chat.answer({request.id: True})
-    await eventually(lambda: desk.payments)
-    await (await turn.job()).cancel()
+    request, _ = await desk.cancel_under_approval()
     if ending == "decline":
         await desk.say(answers={request.id: False})
     else:
