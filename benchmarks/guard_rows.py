@@ -17,7 +17,7 @@ MAX_TIME_RATIO = 1.1
 
 
 def _count_row(name: str, work: str, own: str, how: Measure, prepare: Prepare | None = None) -> Row:
-    goal = Goal(own, at_baseline(own), must=MAX_COUNT_RATIO, aim=1)
+    goal = Goal(own, at_baseline(own), must=MAX_COUNT_RATIO, aim=0.9)
     return Row(name, f"function calls for {work}", "calls", Better.LESS, (own,), how, prepare, goals=(goal,))
 
 

@@ -11,7 +11,7 @@ from .row import Row
 from .stages import Stage
 from .wire import Json
 
-OWN, AUTOGEN = "script", "autogen-script"
+OWN, AUTOGEN, BY_HAND = "script", "autogen-script", "json-sqlite3"
 
 _NO_SLOWER_THAN_AUTOGEN = Goal(OWN, AUTOGEN, must=1, aim=0.5)
 
@@ -24,23 +24,23 @@ async def _time_of_script(stage: Stage, _seconds: float) -> Sample:
     return Sample(await stage.caller.ask("run_script"), {})
 
 
-def _cpu_row(name: str, title: str, command: str, goal: Goal, **arguments: object) -> Row:
-    """Return a row that compares one command of ``peers/one_process.py`` with the reference of its goal."""
-    contenders = (OWN, AUTOGEN) if goal.reference == AUTOGEN else (OWN,)
+def _cpu_row(name: str, title: str, command: str, *goals: Goal, **arguments: object) -> Row:
+    """Return a row that compares one command of ``peers/one_process.py`` with the references of its goals."""
+    contenders = (OWN, *(goal.reference for goal in goals if goal.reference != at_baseline(OWN)))
     how = partial(_cpu_us, command, arguments)
-    return Row(name, f"CPU of {title}", "µs", Better.LESS, contenders, how, goals=(goal,), needs_warming=False)
+    return Row(name, f"CPU of {title}", "µs", Better.LESS, contenders, how, goals=goals, needs_warming=False)
 
 
-def _state_rows(change: str, title: str) -> tuple[Row, Row]:
-    """Return a row for 100 kB, where the commit itself weighs more, and one for 1 MB, which has the goal."""
+def _state_rows(change: str, title: str, *further_goals: Goal) -> tuple[Row, Row]:
+    """Return a row for 100 kB, where the commit itself weighs more, and one for 1 MB, which has the bounds."""
 
-    def row(size: str, size_bytes: int, goal: Goal) -> Row:
+    def row(size: str, size_bytes: int, *goals: Goal) -> Row:
         name = f"state-{change}-{size.replace(' ', '').lower()}"
         described = f"a call that {title} a chat of {size}, on SQLite"
-        return _cpu_row(name, described, "change_state", goal, change=change, size_bytes=size_bytes)
+        return _cpu_row(name, described, "change_state", *goals, change=change, size_bytes=size_bytes)
 
     small = row("100 kB", 100_000, Goal(OWN, at_baseline(OWN), aim=1))
-    large = row("1 MB", 1_000_000, Goal(OWN, at_baseline(OWN), must=1.15, aim=1))
+    large = row("1 MB", 1_000_000, Goal(OWN, at_baseline(OWN), must=1.15, aim=1), *further_goals)
     return small, large
 
 
@@ -71,6 +71,6 @@ LOCAL_ROWS = (
 LARGE_STATE_ROWS = (
     *_state_rows("read", "only reads"),
     *_state_rows("append", "appends a message to"),
-    *_state_rows("window", "appends a message and drops the oldest of"),
+    *_state_rows("window", "appends a message and drops the oldest of", Goal(OWN, BY_HAND, must=0.75, aim=0.45)),
     *_state_rows("rewrite", "changes every message of"),
 )

@@ -22,7 +22,7 @@ from .contenders import CONTENDERS
 from .measures import QUICK, Settings
 from .processes import Workers, running
 from .results import RowResult
-from .rows import DEFAULT_ROWS, ROWS, SUBJECTS
+from .rows import DEFAULT_ROWS, GROUPS, ROWS, SUBJECTS
 from .table import make_table
 from .wire import BenchError
 
@@ -31,6 +31,7 @@ EXAMPLES = """examples:
   tools/bench --rows all                            everything, which takes long
   tools/bench --quick                               every row for a moment, to see that all works
   tools/bench --rows guards --baseline main         the hot paths, beside another commit
+  tools/bench --rows costs --seconds 1              the CPU time of chats, models, formats, states and handlers
   tools/bench --rows calls,sequential --peers zmqagents,pyzmq,autogen-grpc
   tools/bench --rounds 5 --seconds 5 --json run.json --chart run.svg
   tools/bench scale --sizes 2,5,10,20,40            what one process costs as the cluster grows
@@ -74,9 +75,9 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--quick", action="store_true", help="one short round, small clusters: a smoke test")
     parser.add_argument(
         "--rows",
-        type=names_in([*ROWS, "guards", "all"]),
+        type=names_in([*ROWS, *GROUPS]),
         metavar="LIST",
-        help="names, or guards, or all (default: the README's comparisons; all with --quick, --peers or --nodes)",
+        help="names, or guards, costs or all (default: the README's comparisons; all with --quick, --peers or --nodes)",
     )
     parser.add_argument(
         "--peers", type=names_in(list(CONTENDERS)), default=list(CONTENDERS), metavar="LIST", help="default: all"
@@ -100,16 +101,14 @@ def make_parser() -> argparse.ArgumentParser:
 
 
 def choose_rows(options: argparse.Namespace) -> None:
-    """Replace a missing ``--rows``, ``all`` or ``guards`` with the names of the rows."""
+    """Replace a missing ``--rows``, and each group in it, with the names of the rows."""
     concerns_other_rows = options.quick or options.nodes or options.peers != list(CONTENDERS)
     if options.rows is None and not concerns_other_rows:
         options.rows = list(DEFAULT_ROWS)
         options.seconds = options.seconds or _DEFAULT_ROWS_S
-    elif options.rows is None or "all" in options.rows:
-        options.rows = list(ROWS)
-    elif "guards" in options.rows:
-        others = [name for name in options.rows if name != "guards"]
-        options.rows = list(dict.fromkeys([*(row.name for row in SUBJECTS["guards"]), *others]))
+    else:
+        names = (name for given in options.rows or ["all"] for name in GROUPS.get(given, [given]))
+        options.rows = list(dict.fromkeys(names))
 
 
 def choose_baseline(options: argparse.Namespace) -> None:

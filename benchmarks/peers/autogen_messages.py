@@ -1,4 +1,4 @@
-"""AutoGen's gRPC runtime: calls with a chat or with embeddings. Its host and worker get our worker's collector."""
+"""AutoGen's gRPC runtime: realistic messages. Its host and worker get our worker's collector."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from benchmarks.worker import tune_as_worker
 
 from .autogen_grpc import GrpcCaller, GrpcHost, GrpcServer
 from .base import Adapter, Address
-from .messages import SINK, Chat, MessageSender, Receipt, Sink, Vectors
+from .messages import Chat, Invoices, MessageSender, Receipt, Vectors, register_receivers
 from .zmqagents_runtime import freeze_as_worker
 
 
 def _add_serializers(runtime: AgentRuntime) -> None:
-    for cls in (Chat, Vectors, Receipt):
+    for cls in (Chat, Invoices, Vectors, Receipt):
         runtime.add_message_serializer(try_get_known_serializers_for_type(cls))
 
 
@@ -29,13 +29,13 @@ class TunedHost(GrpcHost):
 
 
 class SinkServer(GrpcServer):
-    """Hosts the sink."""
+    """Hosts the sink and the subscribers."""
 
     async def start(self, address: Address) -> Address:
         """See Side."""
         address = await super().start(address)
         _add_serializers(self._runtime)
-        await Sink.register(self._runtime, SINK.type, Sink)
+        await register_receivers(self._runtime, self.inbox)
         freeze_as_worker()
         tune_as_worker()
         return address

@@ -8,13 +8,16 @@ from __future__ import annotations
 import asyncio
 import gc
 import itertools
+import json
 import logging
 import os
 import secrets
+import sqlite3
 import tempfile
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, closing, contextmanager
+from functools import partial
 from typing import Any, TypeAlias
 
 from autogen_core import (
@@ -124,6 +127,22 @@ def _logging_at_info() -> Iterator[None]:
         logging.basicConfig(level=logging.WARNING, force=True)
 
 
+@contextmanager
+def _saving_by_hand(runtime: AgentRuntime, call: Work, path: str) -> Iterator[Work]:
+    """Yield work that makes the call, and then commits the history's state as durably as zmqagents does."""
+
+    async def call_and_save() -> None:
+        await call()
+        state = json.dumps(await runtime.agent_save_state(_HISTORY))
+        database.execute("REPLACE INTO states VALUES (?, ?)", (str(_HISTORY), state))
+
+    with closing(sqlite3.connect(path, autocommit=True)) as database:
+        database.execute("PRAGMA journal_mode=WAL")
+        database.execute("PRAGMA synchronous=FULL")
+        database.execute("CREATE TABLE states (agent TEXT PRIMARY KEY, state TEXT)")
+        yield call_and_save
+
+
 async def _cpu_us(work: Work, seconds: float, most_runs: float = float("inf")) -> float:
     """Repeat the work for that long, and return the CPU time of each run in microseconds."""
     gc.collect()  # the runtime of the previous measurement
@@ -217,7 +236,11 @@ class Script(Side):
         with tempfile.TemporaryDirectory(prefix="zmqagents-bench-") as folder:
             async with self._running(f"sqlite://{folder}/states.db") as runtime:
                 await History.register(runtime, _HISTORY.type, lambda: History(size_bytes))
-                return await _cpu_us(lambda: runtime.send_message(Ask(change), _HISTORY), seconds, most_runs)
+                call = partial(runtime.send_message, Ask(change), _HISTORY)
+                if isinstance(runtime, ZmqAgentRuntime):
+                    return await _cpu_us(call, seconds, most_runs)
+                with _saving_by_hand(runtime, call, f"{folder}/states.db") as call_and_save:
+                    return await _cpu_us(call_and_save, seconds, most_runs)
 
 
 ADAPTER = Adapter(Script)

@@ -1,9 +1,14 @@
-"""zmqagents: AutoGen agents in processes that find each other by mDNS on the loopback interface."""
+"""zmqagents: AutoGen agents in processes that find each other by mDNS on the loopback interface.
+
+The option ``intervenes`` names the roles that have an intervention handler.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Any
+
+from autogen_core import DefaultInterventionHandler
 
 from zmqagents import ZmqAgentRuntime
 from zmqagents._platform import memory
@@ -19,9 +24,20 @@ def freeze_as_worker() -> None:
     memory.freeze_imports()
 
 
-def make_runtime(options: Mapping[str, Any], address: Address) -> ZmqAgentRuntime:
+def _idle_handler(*, is_importable: bool) -> DefaultInterventionHandler:
+    """Return a handler that does nothing. One whose class can't be imported sees an event in each process."""
+
+    class OfScript(DefaultInterventionHandler):
+        pass
+
+    return DefaultInterventionHandler() if is_importable else OfScript()
+
+
+def make_runtime(options: Mapping[str, Any], address: Address, role: str = "") -> ZmqAgentRuntime:
     """A runtime of the cluster that the address names."""
     settings = {"listen": "loopback", **options.get("settings", {}), **address.get("settings", {})}
+    if role in options.get("intervenes", ()):
+        settings["intervention_handlers"] = [_idle_handler(is_importable=options.get("is_importable", True))]
     return ZmqAgentRuntime(cluster=address["cluster"], **settings)
 
 
@@ -30,7 +46,7 @@ class ZmqServer(Server):
 
     async def start(self, address: Address) -> Address:
         """See Side."""
-        self._runtime = make_runtime(self.options, address)
+        self._runtime = make_runtime(self.options, address, "server")
         await register_server(self._runtime, self.inbox, self.index)
         await self._runtime.start()
         return address
@@ -45,7 +61,7 @@ class ZmqCaller(Caller):
 
     async def start(self, address: Address) -> Address:
         """See Side."""
-        self._runtime = make_runtime(self.options, address)
+        self._runtime = make_runtime(self.options, address, "caller")
         await self._runtime.start()
         return address
 

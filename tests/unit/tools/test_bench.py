@@ -27,7 +27,7 @@ from benchmarks.processes import Workers
 from benchmarks.progress import Progress
 from benchmarks.results import Better, Goal, Result, RowResult, Verdict
 from benchmarks.row import Row
-from benchmarks.rows import DEFAULT_ROWS, ROWS, SUBJECTS
+from benchmarks.rows import DEFAULT_ROWS, GROUPS, ROWS, SUBJECTS
 from benchmarks.stages import new_address
 from benchmarks.table import make_table, number
 from benchmarks.wire import BenchError
@@ -170,7 +170,7 @@ def documented_commands() -> list[list[str]]:
 def test_documents_name_only_rows_that_exist_and_name_every_row_that_is_not_a_guard():
     named = {name for arguments in documented_commands() for name in main.make_parser().parse_args(arguments).rows}
 
-    assert named - {"all", "guards"} | {each.name for each in SUBJECTS["guards"]} == ROWS.keys()
+    assert named - GROUPS.keys() | {each.name for each in SUBJECTS["guards"]} == ROWS.keys()
 
 
 def test_method_lists_the_guards_and_the_default_baseline():
@@ -265,6 +265,7 @@ def test_settings_are_the_defaults_with_what_was_asked_for(arguments: list[str],
         ("--rows all", ROWS, 3),
         ("--rows jobs,calls", ["jobs", "calls"], 3),
         ("--rows guards,jobs,cpu-calls", [*(one.name for one in SUBJECTS["guards"]), "jobs"], 3),
+        ("--rows jobs,costs,chat-calls", ["jobs", *GROUPS["costs"]], 3),
         ("--peers celery", ROWS, 3),
         ("--nodes 5", ROWS, 3),
         ("--quick", ROWS, QUICK.seconds),
