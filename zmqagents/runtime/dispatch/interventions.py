@@ -18,9 +18,9 @@ counts against a call's deadline, and an expired call does not run.
 from __future__ import annotations
 
 import asyncio
+import math
 import warnings
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any, TypeAlias
 from urllib.parse import quote
@@ -35,10 +35,12 @@ from zmqagents._logging import Log
 from zmqagents._platform import environment
 from zmqagents._tasks import raise_if_interrupted
 from zmqagents.errors import MessageTooLargeError, SerializationError
+from zmqagents.protocol.causality.ancestry import fingerprint
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.protocol.wire.records import Record
 from zmqagents.runtime.context import seen_in
 from zmqagents.runtime.dispatch.delivery import Delivery
+from zmqagents.runtime.dispatch.ordering import AgentQueues
 from zmqagents.runtime.identities import agent_id
 from zmqagents.runtime.serialization.exceptions import qualified_names
 from zmqagents.runtime.serialization.names import is_current
@@ -100,27 +102,31 @@ class Interventions:
     def __bool__(self) -> bool:
         return bool(self.handlers)
 
-    async def on_send(
+    def on_send(
         self, message: Any, context: MessageContext, recipient: AgentId, only: Handlers | None = None
-    ) -> Any:
+    ) -> Awaitable[Any]:
         """Return the message to send, or DROPPED; raises what a handler raises."""
-        return await self._run("on_send", message, only, message_context=context, recipient=recipient)
+        return self._run("on_send", message, only, {"message_context": context, "recipient": recipient})
 
-    async def on_publish(self, message: Any, context: MessageContext, only: Handlers | None = None) -> Any:
+    def on_publish(self, message: Any, context: MessageContext, only: Handlers | None = None) -> Awaitable[Any]:
         """Return the message to publish, or DROPPED; raises what a handler raises."""
-        return await self._run("on_publish", message, only, message_context=context)
+        return self._run("on_publish", message, only, {"message_context": context})
 
-    async def on_response(
+    def on_response(
         self, message: Any, sender: AgentId, recipient: AgentId | None, only: Handlers | None = None
-    ) -> Any:
+    ) -> Awaitable[Any]:
         """Return the response to give, or DROPPED; raises what a handler raises."""
-        return await self._run("on_response", message, only, sender=sender, recipient=recipient)
+        return self._run("on_response", message, only, {"sender": sender, "recipient": recipient})
 
-    async def _run(self, name: str, message: Any, only: Handlers | None, **arguments: Any) -> Any:
+    async def _run(self, name: str, message: Any, only: Handlers | None, arguments: dict[str, Any]) -> Any:
         original = message  # each handler sees it, and the last one wins, as in AutoGen's own runtime
         for handler in self.handlers if only is None else only:
-            with self._telemetry.intercepting(handler):
-                result = await getattr(handler, name)(original, **arguments)
+            hook = getattr(handler, name)
+            if self._telemetry.enabled:
+                with self._telemetry.intercepting(handler):
+                    result = await hook(original, **arguments)
+            else:  # even a span that records nothing would cost more than all the rest
+                result = await hook(original, **arguments)
             if result is DropMessage or isinstance(result, DropMessage):
                 return DROPPED
             if result is None and original is not None:
@@ -138,6 +144,7 @@ class Interventions:
 logger = Log()
 
 SHARED_S = 1.0  # how long a decision about an event serves further recipients: new agents get theirs a moment later
+_BATCH_S = 0.05  # the decisions of this time expire together, since a timer for each would cost more than the decision
 
 _UNDECIDED = object()
 
@@ -163,9 +170,12 @@ class IncomingInterventions:
         """Whether the handlers see incoming messages whatever their mark."""
         self._is_off = setting is False
         self._interventions = interventions
+        self._identified = tuple(zip(interventions.handlers, interventions.identities, strict=True))
         self._log = log
-        self._order: WeakValueDictionary[AgentKey, asyncio.Lock] = WeakValueDictionary()
+        self._order = AgentQueues()
         self._decisions: WeakValueDictionary[tuple[object, ...], _Decision] = WeakValueDictionary()
+        self._recent: list[_Decision] = []
+        self._recent_since_s = -math.inf
 
     def interception(self, key: AgentKey, delivery: Delivery) -> Interception | None:
         """Return what shows an arriving message to the handlers that have yet to see it; None if there are none."""
@@ -174,9 +184,10 @@ class IncomingInterventions:
         handlers = self._handlers_for(delivery.was_seen_by) if may_be_unseen else ()
         if not handlers:
             return None
-        if delivery.context.is_rpc:
-            return partial(self._call, key, delivery, handlers)
-        return partial(self._event, key, delivery, handlers, self._decision_on(key, delivery))
+        stamp = delivery.stamp
+        has_one_recipient = delivery.context.is_rpc or (stamp is not None and stamp.audience == fingerprint(key))
+        decision = None if has_one_recipient else self._decision_on(key, delivery)
+        return partial(self._intercept, key, delivery, handlers, decision)
 
     async def response(self, message: Any, sender: AgentId, recipient: AgentId | None, host: Record) -> Any:
         """Return the response for the caller. Raises what ``on_response`` raises, or MessageDroppedException."""
@@ -190,16 +201,37 @@ class IncomingInterventions:
     def _handlers_for(self, has_seen: Callable[[str], bool]) -> Handlers:
         if self._is_off:
             return ()
-        pairs = zip(self._interventions.handlers, self._interventions.identities, strict=True)
-        return [handler for handler, identity in pairs if self.sees_all or not has_seen(identity)]
+        return [handler for handler, identity in self._identified if self.sees_all or not has_seen(identity)]
 
-    async def _call(self, key: AgentKey, delivery: Delivery, handlers: Handlers) -> None:
-        async with self._order.setdefault(key, asyncio.Lock()):
-            changed = await self._interventions.on_send(delivery.message, delivery.context, agent_id(key), handlers)
+    async def _intercept(self, key: AgentKey, delivery: Delivery, handlers: Handlers, shared: _Decision | None) -> None:
+        is_first = self._order.join(key)
+        try:
+            if not is_first.is_set():
+                await is_first.wait()
+            if delivery.context.is_rpc:
+                changed = await self._decide_on_call(key, delivery, handlers)
+            elif shared is None:
+                changed = await self._decide_on_event(delivery.message, delivery.context, handlers)
+            else:
+                changed = await self._decide_once(delivery, handlers, shared)
+        finally:
+            self._order.leave(key, is_first)
+        if changed is DROPPED:
+            raise MessageDroppedException
+        delivery.message = changed
+        delivery.is_incoming = False
+        if self.sees_all:
+            return
+        try:
+            delivery.keep_decision(self._interventions.identities)
+        except SerializationError, MessageTooLargeError:
+            return  # a result that can't be stored gets no mark, so the next attempt shows the original again
+
+    async def _decide_on_call(self, key: AgentKey, delivery: Delivery, handlers: Handlers) -> Any:
+        changed = await self._interventions.on_send(delivery.message, delivery.context, agent_id(key), handlers)
         if changed is DROPPED:
             self._log.dropped(delivery.message, delivery.context.sender, agent_id(key), MessageKind.DIRECT)
-            raise MessageDroppedException
-        self._accept(delivery, changed)
+        return changed
 
     def _decision_on(self, key: AgentKey, delivery: Delivery) -> _Decision:
         """Return the decision that an event's recipients share. The payload distinguishes events with one id."""
@@ -212,16 +244,24 @@ class IncomingInterventions:
         decision.recipients.add(key)
         return decision
 
-    async def _event(self, key: AgentKey, delivery: Delivery, handlers: Handlers, decision: _Decision) -> None:
-        async with self._order.setdefault(key, asyncio.Lock()), decision.lock:
+    async def _decide_once(self, delivery: Delivery, handlers: Handlers, decision: _Decision) -> Any:
+        async with decision.lock:
             if decision.message is _UNDECIDED:
-                decision.message = await self._decide(delivery.message, delivery.context, handlers)
-                asyncio.get_running_loop().call_later(SHARED_S, lambda: decision)  # keeps it in ``_decisions``
-        if decision.message is DROPPED:
-            raise MessageDroppedException
-        self._accept(delivery, decision.message)
+                decision.message = await self._decide_on_event(delivery.message, delivery.context, handlers)
+                self._retain(decision)
+        return decision.message
 
-    async def _decide(self, message: Any, context: MessageContext, handlers: Handlers) -> Any:
+    def _retain(self, decision: _Decision) -> None:
+        """Keep a decision in ``_decisions`` for ``SHARED_S``."""
+        loop = asyncio.get_running_loop()
+        now_s = loop.time()
+        if not 0 <= now_s - self._recent_since_s < _BATCH_S:  # the clock is another one if the runtime has a new loop
+            self._recent = []
+            self._recent_since_s = now_s
+            loop.call_later(SHARED_S + _BATCH_S, self._recent.clear)
+        self._recent.append(decision)
+
+    async def _decide_on_event(self, message: Any, context: MessageContext, handlers: Handlers) -> Any:
         try:
             changed = await self._interventions.on_publish(message, context, handlers)
         except BaseException as error:
@@ -231,11 +271,3 @@ class IncomingInterventions:
         if changed is DROPPED:
             self._log.dropped(message, context.sender, context.topic_id, MessageKind.PUBLISH)
         return changed
-
-    def _accept(self, delivery: Delivery, message: Any) -> None:
-        delivery.message = message
-        delivery.is_incoming = False
-        if not self.sees_all:
-            # A result that can't be stored gets no mark, so the next attempt shows the original to the handlers again.
-            with suppress(SerializationError, MessageTooLargeError):
-                delivery.keep_decision(self._interventions.identities)

@@ -6,17 +6,18 @@ import asyncio
 import math
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from functools import partial
 from typing import NamedTuple, TypeAlias
 
 from autogen_core import AgentId
+from msgspec import Struct
 
 from zmqagents._logging import Log
 from zmqagents._text import printable
 from zmqagents.driver import Driver
 from zmqagents.protocol.causality.ancestry import Ancestry, origin_of
-from zmqagents.protocol.causality.idle import IdleWait
+from zmqagents.protocol.causality.idle import Activity, IdleWait
 from zmqagents.protocol.causality.order import MAX_WAIT_S, Waiter
 from zmqagents.protocol.wire.frames import CausalPast, Stamp
 from zmqagents.protocol.wire.ids import AgentKey
@@ -36,22 +37,36 @@ class AgentQueues:
     def __init__(self) -> None:
         self.busy: dict[AgentKey, OrderedDict[asyncio.Event, None]] = {}
         """The agents that have a message in their queue."""
+        self._at_once = asyncio.Event()  # for every message that finds its queue empty
+        self._at_once.set()
+
+    def join(self, key: AgentKey) -> asyncio.Event:
+        """Join the agent's queue until ``leave``. The event is set once all earlier messages have left it."""
+        if key in self.busy:
+            is_first = asyncio.Event()
+        else:
+            is_first = self._at_once
+            self.busy[key] = OrderedDict()
+        self.busy[key][is_first] = None
+        return is_first
+
+    def leave(self, key: AgentKey, is_first: asyncio.Event) -> None:
+        """Leave the agent's queue, from any position."""
+        queue = self.busy[key]
+        del queue[is_first]
+        if queue:
+            next(iter(queue)).set()
+        else:
+            del self.busy[key]
 
     @contextmanager
     def enter(self, key: AgentKey) -> Iterator[asyncio.Event]:
-        """Join the agent's queue. The event is set once all earlier messages have left it."""
-        queue = self.busy.setdefault(key, OrderedDict())
-        is_first = asyncio.Event()
-        queue[is_first] = None
-        next(iter(queue)).set()
+        """Stay in the agent's queue for the block; see ``join``."""
+        is_first = self.join(key)
         try:
             yield is_first
         finally:
-            del queue[is_first]
-            if queue:
-                next(iter(queue)).set()
-            else:
-                del self.busy[key]
+            self.leave(key, is_first)
 
     async def follow(self, key: AgentKey) -> None:
         """Wait for the messages that are in the agent's queue now."""
@@ -66,6 +81,23 @@ FIRST_LOG_S = 5.0  # of a wait for other processes
 LOG_INTERVAL_S = 30.0
 
 Stamped: TypeAlias = tuple[CausalPast | None, Stamp | None]
+
+
+class UnsentMessage(Struct, eq=False):
+    """A message that has to wait. It counts as work of ``activity`` until it is closed, or its block ends."""
+
+    activity: Activity | None = None
+
+    def close(self) -> None:
+        """Stop counting it. It may be called repeatedly."""
+        if self.activity is not None:
+            self.activity.end(self, None)
+
+    def __enter__(self) -> None:
+        return None
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
 
 
 class Causality:
@@ -105,13 +137,13 @@ class Causality:
         ancestry = self._ancestry()
         return self._root if ancestry is None else ancestry.publish(stamp), stamp
 
-    def sending(self) -> ExitStack:
+    def sending(self) -> UnsentMessage:
         """Count a message that has to wait as work until the result is closed: its handler may end first."""
-        work = ExitStack()
         handler = running_handler()
-        if handler is not None:
-            self._activity.begin(work, handler.key, self.cause())
-            work.callback(self._activity.end, work, None)
+        if handler is None:
+            return UnsentMessage()
+        work = UnsentMessage(self._activity)
+        self._activity.begin(work, handler.key, self.cause())
         return work
 
     # -- handling ----------------------------------------------------------------------------------------------
