@@ -145,6 +145,7 @@ logger = Log()
 
 SHARED_S = 1.0  # how long a decision about an event serves further recipients: new agents get theirs a moment later
 _BATCH_S = 0.05  # the decisions of this time expire together, since a timer for each would cost more than the decision
+_AUDIENCE_OF_ONE = len(fingerprint(""))
 
 _UNDECIDED = object()
 
@@ -185,13 +186,15 @@ class IncomingInterventions:
         if not handlers:
             return None
         stamp = delivery.stamp
-        has_one_recipient = delivery.context.is_rpc or (stamp is not None and stamp.audience == fingerprint(key))
+        has_one_recipient = delivery.context.is_rpc or (stamp is not None and len(stamp.audience) == _AUDIENCE_OF_ONE)
         decision = None if has_one_recipient else self._decision_on(key, delivery)
         return partial(self._intercept, key, delivery, handlers, decision)
 
     async def response(self, message: Any, sender: AgentId, recipient: AgentId | None, host: Record) -> Any:
         """Return the response for the caller. Raises what ``on_response`` raises, or MessageDroppedException."""
         handlers = self._handlers_for(lambda identity: INTERVENES + identity in host.features)
+        if not handlers:
+            return message
         changed = await self._interventions.on_response(message, sender, recipient, handlers)
         if changed is DROPPED:
             self._log.dropped(message, sender, recipient, MessageKind.RESPOND)
