@@ -2,7 +2,8 @@
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
-from contextvars import ContextVar
+from contextlib import suppress
+from contextvars import Context, ContextVar
 
 import pytest
 
@@ -87,3 +88,16 @@ def test_handler_is_released_when_the_loops_end_cancels_it_before_its_start(spaw
     with ThreadPoolExecutor() as thread:  # asyncio.run would unset this thread's event loop
         thread.submit(asyncio.run, main()).result()
     assert left == [0]
+
+
+def test_ctrl_c_in_work_that_starts_at_once_ends_the_loop_though_its_starter_catches_it():
+    async def interrupted():
+        raise KeyboardInterrupt
+
+    async def main():
+        with suppress(KeyboardInterrupt):
+            Tasks(lambda: None).start(interrupted(), Context(), lambda _: None)
+        await asyncio.sleep(0)
+
+    with pytest.raises(KeyboardInterrupt):
+        asyncio.run(main())

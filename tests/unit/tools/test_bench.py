@@ -16,6 +16,7 @@ from typing import Any
 
 import psutil
 import pytest
+from autogen_core import SingleThreadedAgentRuntime
 from rich.console import Console
 
 from benchmarks import chart, load, main, processes, profile, scale
@@ -23,6 +24,7 @@ from benchmarks.baseline import DEFAULT_BASELINE, ROOT, at_baseline
 from benchmarks.conductor import Conductor
 from benchmarks.contenders import CONTENDERS, INSTALL_EXTRA, Contender
 from benchmarks.measures import QUICK, Bench, Sample, Settings
+from benchmarks.peers import messages
 from benchmarks.processes import Workers
 from benchmarks.progress import Progress
 from benchmarks.results import Better, Goal, Result, RowResult, Verdict
@@ -595,3 +597,15 @@ def test_database_servers_are_importable_without_pytest() -> None:
     """The extra ``bench`` doesn't include it."""
     program = "import sys; sys.modules['pytest'] = None; import tests.support.databases"
     subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=True)
+
+
+@pytest.mark.parametrize(("name", "received"), [("chat", 1), ("long-chat", 0)])
+async def test_chat_event_counts_only_if_it_reaches_all_subscribers_unchanged(name: str, received: int) -> None:
+    runtime, inbox = SingleThreadedAgentRuntime(), load.Inbox()
+    await messages.register_receivers(runtime, inbox)
+    runtime.start()
+    await runtime.publish_message(messages.message_named(name), messages.CHATS, message_id="0")
+    await runtime.stop_when_idle()
+
+    got = await inbox.received(first=0, count=1, within_s=0.0)
+    assert (got["received"], got["strange"], got["repeated"]) == (received, 1 - received, 0)
