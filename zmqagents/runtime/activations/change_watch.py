@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable, Collection
 from typing import Any
 
 from zmqagents.runtime.activations.activation import Activation
-from zmqagents.runtime.activations.interleaving import MAX_STEPS, EndStep, Stepwise, at_once
+from zmqagents.runtime.activations.interleaving import MAX_STEPS, EndStep, Stepwise, snapshot_of
 
 MAX_COMPARED_BYTES = 16 << 10
 """A larger state is encoded only for a deadline or a cancellation: a burst of calls shares one snapshot otherwise."""
@@ -119,7 +119,7 @@ def _count_changes(activation: Activation, *, at_any_size: bool = False) -> int:
         digest = activation.digest
         activation.seen_bytes = 0
     elif at_any_size or max(activation.stored_bytes, activation.seen_bytes) <= MAX_COMPARED_BYTES:
-        state = at_once(activation.encoded_state())
+        state = snapshot_of(activation.agent)
         if state is not None:
             digest = hash(state)
             activation.seen_bytes = len(state)

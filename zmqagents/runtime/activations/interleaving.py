@@ -24,8 +24,8 @@ from typing import Any, NamedTuple, TypeAlias, cast
 from autogen_core import Agent
 
 from zmqagents.errors import SerializationError, StoreError
-from zmqagents.runtime.activations.persistence import state_of, state_version_of
-from zmqagents.runtime.serialization.state import decode_state, encode_state
+from zmqagents.runtime.activations.persistence import encode_for, state_of
+from zmqagents.runtime.serialization.state import decode_state
 
 EndStep: TypeAlias = Callable[[], object] | None
 """An optional callback that ``Stepwise`` runs when its coroutine next pauses at an ``await`` or finishes."""
@@ -260,7 +260,7 @@ class OtherChanges:
                 raise _ConflictError
             try:
                 merged = _merged(*map(decode_state, (earlier, before, after)))
-                state = encode_state(merged, state_version_of(type(self._agent)))
+                state = encode_for(self._agent, merged)
             except SerializationError as error:
                 raise _ConflictError from error
         return state
