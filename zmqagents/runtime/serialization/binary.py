@@ -8,13 +8,16 @@ the unset tree under ``$unset``, if its class ignores unknown fields, so that a 
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
+import msgspec
 from pydantic import RootModel
 
 from zmqagents.protocol.wire.frames import Part
 from zmqagents.runtime.serialization import content_types
+from zmqagents.runtime.serialization.batches import converter_of
 from zmqagents.runtime.serialization.foreign_data import Corrector, corrected
 from zmqagents.runtime.serialization.json_codecs import StructuredSerializer
 from zmqagents.runtime.serialization.pydantic_models import restored, unset_tree
@@ -47,7 +50,7 @@ class MsgpackSerializer[T](StructuredSerializer[T]):
         import msgpack  # noqa: PLC0415 - few processes use it
 
         super().__init__(cls, type_name=type_name)
-        self.write = self.write_zoned = _writer(cls, msgpack.packb)
+        self.write = self.write_zoned = _writer(cls, msgpack.packb, pack_rows=msgspec.msgpack.encode)
         # With timestamp=3, a timestamp becomes a datetime.
         self.read = _reader(cls, partial(msgpack.unpackb, strict_map_key=False, timestamp=3))
 
@@ -69,7 +72,7 @@ class CborSerializer[T](StructuredSerializer[T]):
         import cbor2  # noqa: PLC0415 - few processes use it
 
         super().__init__(cls, type_name=type_name)
-        self.write = self.write_zoned = _writer(cls, cbor2.dumps)
+        self.write = self.write_zoned = _writer(cls, cbor2.dumps, pack_rows=cbor2.dumps)
         self.read = _reader(cls, cbor2.loads)
 
 
@@ -78,11 +81,18 @@ def ignores_unknown_fields(cls: type[Any]) -> bool:
     return not issubclass(cls, RootModel) and getattr(cls, "model_config", {}).get("extra") in {None, "ignore"}
 
 
-def _writer(cls: type[Any], pack: Callable[[Any], bytes]) -> Callable[..., bytes]:
+def _writer(
+    cls: type[Any], pack: Callable[[Any], bytes], *, pack_rows: Callable[[Any], bytes]
+) -> Callable[..., bytes]:
+    """Return the class's ``write``. ``pack_rows`` gives the bytes of ``pack``, but its errors needn't be the same."""
     instance = instance_of(cls)
+    converter = converter_of(cls)
     carries_unset = ignores_unknown_fields(cls)
 
     def write(message: Any, zones: Any = None) -> bytes:
+        if converter is not None and not zones:
+            with suppress(Exception):  # the shapes write what is irregular, or raise the error that names the field
+                return pack_rows(converter.dump([message])[0])
         data, tables = instance.dump(message, binary=True)
         if carries_unset and (unset := unset_tree(message)):
             data[_UNSET] = unset
@@ -97,6 +107,13 @@ def _reader(cls: type[Any], unpack: Callable[[Part], Any]) -> Callable[[Part], A
     instance = instance_of(cls)
     carries_unset = ignores_unknown_fields(cls)
     may_correct = _CORRECTOR.concerns(cls, with_decimals=False)
+    converter = converter_of(cls)
+
+    def load(data: Any, tables: dict[str, Any]) -> Any:
+        if converter is not None and not tables:
+            with suppress(Exception):  # as in ``write``
+                return converter.load([data])[0]
+        return instance.load(data, tables)
 
     def read(payload: Part) -> Any:
         data = unpack(payload)
@@ -108,7 +125,7 @@ def _reader(cls: type[Any], unpack: Callable[[Part], Any]) -> Callable[[Part], A
             data = corrected(data, _CORRECTOR.corrections(cls, data))
         unset = data.pop(_UNSET, None) if carries_unset and isinstance(data, dict) else None
         with restoring():
-            message = instance.load(data, tables)
+            message = load(data, tables)
         return restored(message, unset)
 
     return read
