@@ -81,9 +81,7 @@ def ignores_unknown_fields(cls: type[Any]) -> bool:
     return not issubclass(cls, RootModel) and getattr(cls, "model_config", {}).get("extra") in {None, "ignore"}
 
 
-def _writer(
-    cls: type[Any], pack: Callable[[Any], bytes], *, pack_rows: Callable[[Any], bytes]
-) -> Callable[..., bytes]:
+def _writer(cls: type[Any], pack: Callable[[Any], bytes], *, pack_rows: Callable[[Any], bytes]) -> Callable[..., bytes]:
     """Return the class's ``write``. ``pack_rows`` gives the bytes of ``pack``, but its errors needn't be the same."""
     instance = instance_of(cls)
     converter = converter_of(cls)

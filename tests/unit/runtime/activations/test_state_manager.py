@@ -55,6 +55,14 @@ class TestDurability:
         assert await within(caller.send_message(Number(0), COUNTER)) == Number(2)
         assert len(store.written) == written == 2
 
+    async def test_state_in_the_spaced_form_counts_as_unchanged(self, wired: WiredCluster, store: FaultyStore) -> None:
+        store.rows_by_key["counter/default"] = Row("counter/default", 1, b'{"total": 2}')
+        host = await wired.host(Counter, state=store)
+        assert await within(host.send_message(Number(0), COUNTER)) == Number(2)
+        assert store.written == []
+        await within(host.send_message(Number(1), COUNTER))
+        assert store.rows_by_key["counter/default"].value == b'{"total":3}'
+
     async def test_concurrent_calls_share_a_commit(self, wired: WiredCluster, store: FaultyStore) -> None:
         host = await wired.host(Counter, state=store)
         await within(host.send_message(Number(1), COUNTER))
