@@ -88,7 +88,7 @@ async def test_jobs_that_two_workers_have_written_stay_ended(url, caplog):
         assert [(await job.status()).state for job in (cancelled, *jobs)] == ["cancelled", *["succeeded"] * 3]
         assert [await shop.send_message("", customer) for customer in customers] == [1, 1, 1]
     assert sorted(parcels) == ["a", "b", "c"]
-    assert await values(url) == {str(customer): b'{"orders": 1}' for customer in customers}
+    assert await values(url) == {str(customer): b'{"orders":1}' for customer in customers}
     assert errors_in(caplog) == []
 
 

@@ -169,5 +169,5 @@ async def test_former_primary_gets_no_deposit_while_the_name_server_is_down(name
                 await add(2)
             names.recover(NEW)
             assert await add(4) == 5
-        assert await values(pair.url.format(OLD)) == {"counter/a": b'{"total": 1}'}
-        assert await values(pair.url.format(NEW)) == {"counter/a": b'{"total": 5}'}
+        assert await values(pair.url.format(OLD)) == {"counter/a": b'{"total":1}'}
+        assert await values(pair.url.format(NEW)) == {"counter/a": b'{"total":5}'}

@@ -181,7 +181,7 @@ async def test_running_workers_continue_from_the_backup_that_the_guide_restores(
         await order.signal("amount", 7)
         assert await within(order.result()) == 7
     stored = await values(database.url)
-    assert [stored[str(agent)] for agent in (*agents, customer)] == [b'{"total": 2}'] * 8 + [b'{"total": 7}']
+    assert [stored[str(agent)] for agent in (*agents, customer)] == [b'{"total":2}'] * 8 + [b'{"total":7}']
 
 
 async def claimed(store, key="a/1"):

@@ -21,7 +21,7 @@ from zmqagents.state.records import ABSENT, StoredRecord, Transaction, Write
 
 pytestmark = pytest.mark.integration
 
-TEN = {"counter/a": b'{"total": 10}'}
+TEN = {"counter/a": b'{"total":10}'}
 
 
 @pytest.fixture(params=["redis", "postgresql"])
@@ -72,7 +72,7 @@ async def test_commit_is_unknown_only_if_the_server_may_have_got_it(server, url,
             with pytest.raises(StateError) as raised:
                 await add(5, key)
             assert (raised.value.executed, raised.value.committed) == expected
-    assert await values(url) == {**TEN, "counter/b": b'{"total": 5}'}
+    assert await values(url) == {**TEN, "counter/b": b'{"total":5}'}
 
 
 async def test_blocked_event_loop_fails_no_write(url, monkeypatch):
@@ -110,7 +110,7 @@ async def test_idle_agents_rewrite_rows_that_were_rolled_back_or_lost(url, caplo
             await add(1, "new")
         await eventually(lambda: "has lost committed writes" in caplog.text)
         assert await add(5, message_id="payment") == 10
-        assert await values(url) == {**TEN, "counter/new": b'{"total": 1}'}
+        assert await values(url) == {**TEN, "counter/new": b'{"total":1}'}
 
 
 async def test_rows_that_were_forgotten_or_replaced_are_not_rewritten(url):
