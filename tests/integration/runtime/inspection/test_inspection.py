@@ -80,7 +80,7 @@ async def test_command_shows_the_awaiting_line_the_queue_jobs_reminders_and_stat
         "Running: 1 handler\n  Ask r-17, for ",
         "ask_model\n      await self.gate.wait()",
         "Queued: 1 message\n  Ask, for ",
-        f"State: 21 bytes in {url}",
+        f"State: 20 bytes in {url}",
         "Jobs: 1 running",
         "Reminders: 1 queued",
         "follow-up",
