@@ -14,7 +14,7 @@ from opentelemetry.trace import TracerProvider
 
 from zmqagents._platform.forking import after_fork
 from zmqagents.blocking.conversations import BlockingConversation
-from zmqagents.blocking.handles import BlockingJob, BlockingStream, iterate
+from zmqagents.blocking.handles import BlockingJob, BlockingStream
 from zmqagents.blocking.runtime_thread import CLOSED, RuntimeThread
 from zmqagents.config import Settings, make_config, new_instance_id
 from zmqagents.conversations.client.conversation import Conversation
@@ -251,7 +251,7 @@ class BlockingClient:
             after: The ``cursor`` of a job from an earlier listing, to continue with the next older one.
         """
         thread = self._connect()
-        for job in iterate(thread, thread.runtime.jobs(agent, state=state, after=after)):
+        for job in thread.iterate(thread.runtime.jobs(agent, state=state, after=after)):
             yield BlockingJob(self._connect, job)
 
     def remind(

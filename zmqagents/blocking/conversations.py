@@ -6,7 +6,6 @@ from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping
 from datetime import datetime
 from typing import Any, Literal, Unpack
 
-from zmqagents.blocking.handles import iterate
 from zmqagents.blocking.runtime_thread import RuntimeThread
 from zmqagents.conversations.client.conversation import Conversation, SubmittedTurn
 from zmqagents.conversations.client.labels import Labels
@@ -157,7 +156,7 @@ class BlockingConversation:
     def changes(self) -> Generator[None]:
         """Yield at once, and then after each stored change, as ``Conversation.changes`` does."""
         thread = self._connect()
-        yield from iterate(thread, Conversation(thread.runtime, self.name, self.id).changes())
+        yield from thread.iterate(Conversation(thread.runtime, self.name, self.id).changes())
 
     def delete(self) -> None:
         """Delete the conversation, with its history and its turns."""
@@ -182,7 +181,7 @@ class BlockingTurn:
     def parts(self, after: int = 0) -> Generator[JobPart]:
         """Iterate over the parts, from the one after number ``after``, as ``SubmittedTurn.parts`` does."""
         thread = self._connect()
-        yield from iterate(thread, self._turn(thread).parts(after))
+        yield from thread.iterate(self._turn(thread).parts(after))
 
     def result(self, timeout_s: float | None = None) -> TurnResponse:
         """Wait for the turn to finish, and return its response. Neither a timeout nor Ctrl-C cancels the turn."""

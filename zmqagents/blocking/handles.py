@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Generator
+import threading
+from collections.abc import Awaitable, Callable, Collection, Generator
 from contextlib import nullcontext
-from typing import Any, Literal, Self, cast, overload
+from typing import Any, Literal, Self, overload
 
 from autogen_core import AgentId
 
@@ -28,6 +29,9 @@ class BlockingStream:
         self._thread = connect()
         self._stream = create(self._thread.runtime)
         self._entered = False
+        self._reading = threading.Lock()
+        self._parts: Generator[Any] | None = None
+        """Outlives a loop, so that the next one gets the parts that were read ahead."""
 
     def __enter__(self) -> Self:
         self._thread.run(self._stream.__aenter__)
@@ -39,10 +43,22 @@ class BlockingStream:
 
     def __iter__(self) -> Generator[Any]:
         with nullcontext() if self._entered else self:
-            yield from iterate(self._thread, self._stream)
+            while (part := self._next()) is not _END:
+                yield part
+
+    def _next(self) -> Any:
+        with self._reading:
+            # Only a generator that has yielded is put back: an error ends it, but the stream may have further parts.
+            parts = self._parts or self._thread.iterate(self._stream)
+            self._parts = None
+            part = next(parts, _END)
+            if part is not _END:
+                self._parts = parts
+            return part
 
     def answer(self) -> Any:
         """Wait for the handler's return value, and discard any unread parts."""
+        self._parts = None
         with nullcontext() if self._entered else self:
             return self._thread.run(self._stream.answer)
 
@@ -161,20 +177,8 @@ class BlockingJob:
             with_status: Also yield a ``JobStatus`` whenever the job starts to wait, or is due for a retry.
         """
         thread = self._connect()
-        yield from iterate(thread, thread.runtime.job(self.agent, self.id).parts(after, with_status=with_status))
+        yield from thread.iterate(thread.runtime.job(self.agent, self.id).parts(after, with_status=with_status))
 
     def _run[T](self, method: Callable[[Job], Awaitable[T]]) -> T:
         thread = self._connect()
         return thread.run(lambda: method(thread.runtime.job(self.agent, self.id)))
-
-
-def iterate[T](thread: RuntimeThread, items: AsyncIterator[T]) -> Generator[T]:
-    """Read an asynchronous iterator on the runtime's thread."""
-
-    async def advance() -> object:
-        async for item in items:
-            return item
-        return _END
-
-    while (item := thread.run(advance)) is not _END:
-        yield cast("T", item)

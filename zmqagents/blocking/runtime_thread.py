@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import atexit
 import threading
-from collections.abc import Awaitable, Callable
-from concurrent.futures import Future, wait
-from contextlib import closing
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator
+from concurrent.futures import CancelledError, Future
+from contextlib import closing, suppress
+from functools import partial
 from multiprocessing.util import Finalize
+from queue import Empty, SimpleQueue
 from typing import Any
 
 from zmqagents._logging import Log
@@ -18,7 +20,9 @@ from zmqagents.errors import ForkedProcessError, RuntimeNotStartedError
 from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of, this_process
 
 CLOSED = "the BlockingClient is closed"
+READ_AHEAD = 16  # a switch between the threads costs as much as several small items
 _WAKE_S = 0.2  # on Windows, Ctrl-C doesn't interrupt the wait for a lock
+_END_OF_BATCH = object()
 
 _running: set[RuntimeThread] = set()
 """The running threads, retained so that their finalizers in a forked child can't change the parent's epoll set."""
@@ -48,23 +52,46 @@ class RuntimeThread:
 
     def run[T](self, work: Callable[[], Awaitable[T]]) -> T:
         """Await ``work()`` with the caller's context variables. Interrupting the caller cancels it."""
-        if self._process_id != this_process.id:
-            raise ForkedProcessError("this stream was opened before a fork: open a new one in this process")
-        if threading.current_thread() is self._thread:
-            raise RuntimeError("a BlockingClient can't be used by its own intervention handlers or callbacks")
+        future = self._start(work)
+        try:
+            _wait_for(future)
+        finally:
+            future.cancel()
+        return _outcome(future)
+
+    def iterate[T](self, items: AsyncIterator[T]) -> Generator[T]:
+        """Read an asynchronous iterator, up to ``READ_AHEAD`` items ahead. Closing the result cancels the reading."""
+        arrived: SimpleQueue[Any] = SimpleQueue()
+        has_more = True
+        while has_more:
+            future = self._start(partial(_read_batch, items, arrived))
+            try:
+                future.add_done_callback(lambda _: arrived.put(_END_OF_BATCH))
+                while (item := _next_in(arrived)) is not _END_OF_BATCH:
+                    yield item
+                    self._check_caller()
+            finally:
+                if self._process_id == this_process.id:  # a forked child must leave its parent's event loop alone
+                    future.cancel()
+            has_more = _outcome(future)
+
+    def _start[T](self, work: Callable[[], Awaitable[T]]) -> Future[T | Exit]:
+        """Start ``work()`` for a caller that will wait for it, once the runtime has started."""
+        self._check_caller()
         self._warn_if_host_is_blocked()
         _wait_for(self._started)
         self._started.result()
         future = self.schedule(work)
         if future is None:
             raise RuntimeNotStartedError(CLOSED)
-        try:
-            _wait_for(future)
-        finally:
-            future.cancel()
-        if future.cancelled():
-            raise RuntimeNotStartedError("the BlockingClient was closed during the call")
-        return result_or_exit(future.result())
+        return future
+
+    def _check_caller(self) -> None:
+        """Raise if the caller would wait forever for the runtime's thread."""
+        if self._process_id != this_process.id:
+            raise ForkedProcessError("this stream was opened before a fork: open a new one in this process")
+        if threading.current_thread() is self._thread:
+            raise RuntimeError("a BlockingClient can't be used by its own intervention handlers or callbacks")
 
     def _warn_if_host_is_blocked(self) -> None:
         """Warn once if the caller's event loop hosts agents. It is no error, since other processes still respond."""
@@ -136,7 +163,35 @@ class RuntimeThread:
 
 def _wait_for(future: Future[Any]) -> None:
     while not future.done():
-        wait([future], _WAKE_S)
+        with suppress(TimeoutError, CancelledError):
+            future.exception(_WAKE_S)
+
+
+def _outcome[T](future: Future[T | Exit]) -> T:
+    if future.cancelled():
+        raise RuntimeNotStartedError("the BlockingClient was closed during the call")
+    return result_or_exit(future.result())
+
+
+def _next_in(arrived: SimpleQueue[Any]) -> Any:
+    while True:
+        with suppress(Empty):
+            return arrived.get(timeout=_WAKE_S)
+
+
+async def _read_batch(items: AsyncIterator[Any], arrived: SimpleQueue[Any]) -> bool:
+    """Put the next items into the queue, each as it comes. Returns whether there may be more."""
+    has_waited = asyncio.Event()
+    count = 0
+    async for item in items:
+        arrived.put(item)
+        count += 1
+        # Items that have to be waited for may be large, and a slow reader must not collect many of those.
+        if count == READ_AHEAD or has_waited.is_set():
+            return True
+        if count == 1:
+            asyncio.get_running_loop().call_soon(has_waited.set)
+    return False
 
 
 async def _cancel_other_tasks() -> None:

@@ -8,6 +8,7 @@ import sys
 import threading
 from asyncio import to_thread
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from subprocess import PIPE
 
 import pytest
@@ -20,7 +21,8 @@ from tests.integration.programs.served import Clerk, Hold
 from tests.support.clusters import activated, eventually, instance_of, within
 from tests.support.mistakes import BLOCKED_HOST, messages_named
 from tests.unit.runtime.durable.steps.scripts import ACTOR, Actor, calls, paid, script
-from zmqagents import BlockingClient, CallTimeoutError, ConfigError, JobCancelledError, JobError, step
+from zmqagents import BlockingClient, CallTimeoutError, ConfigError, JobCancelledError, JobError, ZmqAgentRuntime, step
+from zmqagents.blocking.runtime_thread import READ_AHEAD, RuntimeThread
 
 pytestmark = pytest.mark.integration
 
@@ -107,6 +109,63 @@ async def test_stream_yields_parts_and_then_the_response(connect):
         bare = client.stream("d e", CLERK)
         assert list(bare) == ["d", "e"]
         assert bare.answer() == parts.answer() == client.stream("f", CLERK).answer()
+
+    await to_thread(read, connect())
+
+
+WORDS = [str(number) for number in range(500)]
+
+
+@pytest.mark.parametrize(
+    "read",
+    [
+        lambda client, text: list(client.stream(text, CLERK)),
+        lambda client, text: [part.message for part in client.submit(text, CLERK).parts()],
+    ],
+    ids=["stream", "job"],
+)
+async def test_parts_that_have_arrived_share_a_switch_between_threads(connect, monkeypatch, read):
+    switches = []
+    schedule = RuntimeThread.schedule
+    monkeypatch.setattr(RuntimeThread, "schedule", lambda *arguments: switches.append(1) or schedule(*arguments))
+    assert await to_thread(read, connect(), " ".join(WORDS)) == WORDS
+    assert len(switches) < len(WORDS) / 3
+
+
+@pytest.mark.parametrize(("must_wait", "ahead"), [(False, READ_AHEAD), (True, 2)])
+async def test_idle_reader_collects_few_items_and_fewer_that_had_to_be_awaited(settings, must_wait, ahead):
+    produced = []
+
+    async def items():
+        for word in WORDS:
+            if must_wait:
+                await asyncio.sleep(0)
+            produced.append(word)
+            yield word
+
+    def read():
+        with closing(RuntimeThread(ZmqAgentRuntime(**settings))) as thread, closing(thread.iterate(items())) as words:
+            assert next(words) == "0"
+            for _ in range(50):
+                thread.run(lambda: asyncio.sleep(0))
+            assert len(produced) == ahead
+            assert list(words) == WORDS[1:]
+
+    await to_thread(read)
+
+
+async def test_threads_that_share_a_stream_get_each_part_once(connect):
+    def read(client):
+        with client.stream(" ".join(WORDS), CLERK) as parts, ThreadPoolExecutor(3) as pool:
+            return [word for share in pool.map(list, [parts] * 3) for word in share]
+
+    assert sorted(await to_thread(read, connect()), key=int) == WORDS
+
+
+async def test_answer_discards_the_parts_that_were_read_ahead(connect):
+    def read(client):
+        with client.stream(" ".join(WORDS), CLERK) as parts:
+            assert [(word, "pid" in parts.answer()) for word in parts] == [("0", True)]
 
     await to_thread(read, connect())
 
