@@ -43,6 +43,11 @@ _PUT_RECORD = """
 INSERT INTO records (key, version, queue, due_ms, header) VALUES {} ON CONFLICT (key) DO UPDATE
 SET version = excluded.version, queue = excluded.queue, due_ms = excluded.due_ms, header = excluded.header
 """
+# Unlike a replacement, an update writes only the changed pages of a body that keeps its size.
+_PUT_BODY = """
+INSERT INTO bodies SELECT (SELECT id FROM records WHERE key = column1), column2 FROM (VALUES {}) WHERE true
+ON CONFLICT (id) DO UPDATE SET body = excluded.body
+"""
 _QUEUED = "FROM records INDEXED BY records_by_time WHERE queue = ? AND (due_ms, key) > (?, ?)"
 _BODY = "coalesce((SELECT body FROM bodies WHERE id = records.id), x'')"
 _GET_RECORD = f"SELECT {_RECORD}, {_BODY} FROM records WHERE key = ? LIMIT ?"
@@ -198,13 +203,12 @@ def _write_records(db: sqlite3.Connection, writes: list[Write]) -> None:
     records = [write.record for write in writes if write.record is not None]
     _delete(db, _RECORDS, [write.key for write in writes if write.record is None])
     _for_all(db, _PUT_RECORD, [record[:5] for record in records])
-    put = "INSERT OR REPLACE INTO bodies SELECT (SELECT id FROM records WHERE key = column1), column2 FROM (VALUES {})"
     bodies = [(record.key, record.body) for record in records if record.body is not None]
-    _for_all(db, put, [row for row in bodies if len(row[1]) <= _MAX_BATCHED_BYTES])
+    _for_all(db, _PUT_BODY, [row for row in bodies if len(row[1]) <= _MAX_BATCHED_BYTES])
     # A cached statement retains a copy of its last arguments, and there is one statement for each number of rows.
     for row in bodies:
         if len(row[1]) > _MAX_BATCHED_BYTES:
-            _for_all(db, put, [row])
+            _for_all(db, _PUT_BODY, [row])
 
 
 def _delete(db: sqlite3.Connection, table: str, keys: list[str]) -> None:

@@ -20,7 +20,8 @@ from zmqagents.dashboard.server import STATIC
 from zmqagents.runtime.durable.core import transitions as t
 from zmqagents.runtime.durable.core.entries import Entry
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind
-from zmqagents.runtime.durable.store.journal_records import FAILURE, JobHistory, Signal
+from zmqagents.runtime.durable.store.journal_records import FAILURE, JobHistory
+from zmqagents.runtime.durable.store.mailboxes import Signal
 from zmqagents.runtime.inspection.reports import Cursor, Inspection, JobDetails, Listing, StoreSummary
 from zmqagents.runtime.inspection.stored import summary_of
 from zmqagents.runtime.inspection.timeline import timeline_of

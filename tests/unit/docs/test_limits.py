@@ -31,7 +31,7 @@ from zmqagents.runtime.durable.replay.journal import MAX_JOURNAL_BYTES
 from zmqagents.runtime.durable.scheduler.fair_shares import WEIGHT_BYTES
 from zmqagents.runtime.durable.scheduler.scheduler import LIMITS
 from zmqagents.runtime.durable.store.approvals import MAX_REQUEST_BYTES
-from zmqagents.runtime.durable.store.journal_records import MAX_SIGNAL_BYTES, MAX_SIGNALS
+from zmqagents.runtime.durable.store.signals import MAX_SIGNAL_BYTES, MAX_SIGNALS
 from zmqagents.runtime.validation import MAX_DURATION_S
 
 STATED = {row: numbers(cell) for row, cell in column("Limit").items()}

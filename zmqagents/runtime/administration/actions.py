@@ -31,12 +31,14 @@ from zmqagents.runtime.durable.store.approvals import (
     Approval,
     OpenRequest,
     decide,
+    decide_by_signal,
     outcome_of,
     read_all,
-    send_signal,
 )
-from zmqagents.runtime.durable.store.journal_records import Signal, difference_of, is_resumable
+from zmqagents.runtime.durable.store.journal_records import difference_of, is_resumable
+from zmqagents.runtime.durable.store.mailboxes import Signal
 from zmqagents.runtime.durable.store.redo import prepare_redo, read_retry_cut
+from zmqagents.runtime.durable.store.signals import store_signal
 from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.runtime.inspection.reports import Repeats
 from zmqagents.runtime.inspection.stored import repeats_in
@@ -321,7 +323,8 @@ class Operator:
 
         Raises JobError, or NotApproverError if the wait has approvers.
         """
-        job = await send_signal(self._records, job.key, signal, check=check)
+        decided = await decide_by_signal(self._records, job.key, signal)
+        job = decided or await store_signal(self._records, job.key, signal, check=check)
         await messages.announce_woken(self._records, job)
         return job
 

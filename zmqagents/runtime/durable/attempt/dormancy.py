@@ -217,8 +217,8 @@ class Dormancy:
 
     def _size_bytes(self) -> int:
         journal, parts = self._steps.journal, self._handler.parts
-        signals = () if journal.mailbox is None else journal.mailbox.signals
-        payloads = journal.job.size_bytes + journal.entries.size_bytes + sum(len(signal.value[2]) for signal in signals)
+        signal_bytes = 0 if journal.mailbox is None else journal.mailbox.size_bytes
+        payloads = journal.job.size_bytes + journal.entries.size_bytes + signal_bytes
         return HANDLER_BYTES + ENTRY_BYTES * journal.job.entries + payloads + (0 if parts is None else parts.size_bytes)
 
     def begin(self) -> None:

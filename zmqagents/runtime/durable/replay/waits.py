@@ -158,7 +158,7 @@ class WaitRunner:
             if control.is_recording and control.phase not in CANCELLED:
                 journal.change_request(withdrawal)
             raise
-        signals = [] if journal.mailbox is None else journal.mailbox.signals
+        signals = () if journal.mailbox is None else journal.mailbox.signals
         # A decision removes its request from the inbox. A timeout or an approver's early signal doesn't.
         if end.signal is None or not signals[end.signal].approval:
             journal.change_request(withdrawal)

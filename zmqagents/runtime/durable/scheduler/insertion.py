@@ -24,6 +24,7 @@ class Insertion(MessageStore):
     def __init__(self, records: MessageStore, job: DurableMessage, on_written: Callable[[Insertion], None]) -> None:
         self.store = records.store
         self.clock = records.clock
+        self.mailboxes = records.mailboxes
         self.has_index = records.has_index
         self.is_hosted = records.is_hosted
         self._records = records

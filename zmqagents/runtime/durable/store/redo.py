@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from zmqagents.errors import JobError
 from zmqagents.runtime.durable.core.entries import FromStep, outlasts_requeueing
-from zmqagents.runtime.durable.core.message import DurableMessage, encode, encode_body
+from zmqagents.runtime.durable.core.message import DurableMessage, encode_body
 from zmqagents.runtime.durable.core.redo import Cut, RetryCut, cut_at, cut_for_retry
 from zmqagents.runtime.durable.core.transitions import Redone
 from zmqagents.runtime.durable.store.journal_records import (
@@ -23,6 +23,7 @@ from zmqagents.runtime.durable.store.journal_records import (
     read_all_entries,
     read_journal,
 )
+from zmqagents.runtime.durable.store.mailboxes import Mailbox
 from zmqagents.runtime.durable.store.storage import body_of, required_body_of
 from zmqagents.runtime.schema import MAILBOX, journal_of
 from zmqagents.state.damage import DamagedRecordError
@@ -80,7 +81,8 @@ async def prepare_redo(store: RecordStore, job: DurableMessage, start: FromStep,
             signal = None if entry.signal is None else consumed.index(entry.signal)
             body = b"" if (entry.kind, entry.path) in gone else None
             writes[entry.index] = entry_write(prefix, replace(entry, epoch=epoch, signal=signal), body)
-    signals = encode((job.created_us, epoch, [mailbox.signals[position] for position in consumed]))
+    kept = [mailbox.signals[position] for position in consumed]
+    signals = Mailbox(mailbox.version, (job.created_us, epoch)).extended(kept).encode()
 
     ended_waits = (entry.index for entry in cut.remaining if entry.is_wait and entry.outcome in ("done", "timeout"))
     earlier = required_body_of(job if job.body else await load_job(store, job.key))

@@ -27,7 +27,7 @@ from zmqagents import (
 )
 from zmqagents.runtime.durable.attempt.attempt import Attempt
 from zmqagents.runtime.durable.replay import open_waits
-from zmqagents.runtime.durable.store import journal_records
+from zmqagents.runtime.durable.store import signals
 
 
 async def approval(agent):
@@ -227,7 +227,7 @@ async def test_bad_signal_raises_and_stores_nothing(caller, data, monkeypatch):
     for name, signal_id in ("", None), (3, None), ("go", ""), ("go", 3):
         with pytest.raises((TypeError, ValueError), match="write"):
             await job.signal(name, signal_id=signal_id)
-    monkeypatch.setattr(journal_records, "MAX_SIGNALS", 0)
+    monkeypatch.setattr(signals, "MAX_SIGNALS", 0)
     with pytest.raises(JobError, match="can receive 0 signals"):
         await job.signal("go")
     assert not [key for key in data.records if key.startswith("journal/")]
