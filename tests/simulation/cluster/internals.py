@@ -48,6 +48,7 @@ message_of = find("message_of")
 
 _DEFAULT_LIMITS = find("LIMITS")
 _DEFAULT_DORMANCY = {name: find(name) for name in ("MIN_ENTRIES", "STAY_S")}
+_DEFAULT_LARGE_MAILBOX_BYTES = find("LARGE_MAILBOX_BYTES")
 _take_slot = Limiter.take
 
 
@@ -80,3 +81,8 @@ def set_node_ids(*, are_ordered):
 def set_dormancy(*, is_eager):
     """Choose whether a short journal suffices for a waiting job's handler to stay in memory."""
     override(**({"MIN_ENTRIES": 0, "STAY_S": 1.0} if is_eager else _DEFAULT_DORMANCY))
+
+
+def set_mailbox_cache(*, is_eager):
+    """Choose whether even the smallest mailbox is cached."""
+    override(LARGE_MAILBOX_BYTES=1 if is_eager else _DEFAULT_LARGE_MAILBOX_BYTES)

@@ -15,6 +15,7 @@ from msgspec.structs import fields, replace
 
 SAVED = Path(__file__).with_name("plans")
 ACTIVE_S = 8  # stories begin within this time, and faults within two seconds more
+FIRST_CACHING_SEED = 1_011_000  # the plans of earlier seeds stay as they are
 FIRST_ORDERED_SEED = 1_000
 """Three in four seeds from here on have ordered node ids. Tests and mutants rely on the runs of lower ones."""
 
@@ -152,6 +153,8 @@ class Settings(_Data):
     """Whether a few jobs suffice for several pages and a backlog."""
     dormancy: bool = False
     """Whether a short journal suffices for a waiting job's handler to stay in memory."""
+    cached_mailboxes: bool = False
+    """Whether a few small signals suffice for a mailbox to be cached."""
     slots: int = 1
     """``per_process`` of the stateless types."""
     weighted: bool = False
@@ -314,6 +317,7 @@ def _plan_without_rift(seed, stories, faults):
     story_kinds = draw.sample(keyed, min(draw.randint(1, 3), len(keyed)))
     fault_kinds = draw.sample(faults, min(draw.randint(1, 4), len(faults)))
     settings = replace(_settings(draw), ordered_ids=seed >= FIRST_ORDERED_SEED and seed % 4 != 0)
+    settings = replace(settings, cached_mailboxes=seed >= FIRST_CACHING_SEED and seed % 3 != 0)
     if "failover" in fault_kinds:
         settings = replace(settings, engine="server")
     drawn = tuple(_story(draw, draw.choice(story_kinds), number) for number in range(draw.randint(4, 9)) if keyed)

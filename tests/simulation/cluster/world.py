@@ -14,7 +14,14 @@ from tests.simulation.cluster.failovers import Failovers
 from tests.simulation.cluster.faults import AIM_S, Injector
 from tests.simulation.cluster.fleet import Fleet
 from tests.simulation.cluster.incidents import Harm, Incidents
-from tests.simulation.cluster.internals import Kind, limit_scheduler, set_dormancy, set_node_ids, watch_queues
+from tests.simulation.cluster.internals import (
+    Kind,
+    limit_scheduler,
+    set_dormancy,
+    set_mailbox_cache,
+    set_node_ids,
+    watch_queues,
+)
 from tests.simulation.cluster.kernel import Kernel
 from tests.simulation.cluster.lent_file import Sessions
 from tests.simulation.cluster.movers import Trips
@@ -93,6 +100,7 @@ class World:
         logging.getLogger("zmqagents").setLevel(logging.INFO)
         limit_scheduler(**(SMALL_QUEUES if settings.small_queues else {}))
         set_dormancy(is_eager=settings.dormancy)
+        set_mailbox_cache(is_eager=settings.cached_mailboxes)
         set_node_ids(are_ordered=settings.ordered_ids)
         watch_queues(self.queues.waiting, self.trips.waiting)
         ids = self.kernel.random("ids of subscriptions")  # AutoGen draws them from the operating system
