@@ -42,7 +42,7 @@ async def main(state, cluster):
     runtime = ZmqAgentRuntime(cluster=cluster, state=state, discovery="none", listen="loopback")
     await Collector.register(runtime, COLLECTOR.type, Collector)
     async with runtime:
-        print(await finish(runtime, JOBS[0], 20))
+        sys.stdout.write(await finish(runtime, JOBS[0], 20))
         await send(runtime, JOBS[1], range(18, 25))
 
 

@@ -28,7 +28,7 @@ async def test_signals_outlast_a_rollback_and_an_upgrade(cluster, previous, engi
         await send(host, job_id, range(20))
     await host.stop()
 
-    assert await run_previous("tests.compatibility.collectors", engine_url, cluster.name) == "whole\n"
+    assert await run_previous("tests.compatibility.collectors", engine_url, cluster.name) == "whole"
 
     host = await start()
     await send(host, JOBS[1], range(23, 30))
