@@ -25,7 +25,7 @@ from zmqagents.runtime.activations.factories import Factory
 from zmqagents.runtime.activations.persistence import snapshot_interval_s
 from zmqagents.runtime.activations.placement import hosted_type
 from zmqagents.runtime.cluster.duplicate_hosts import claim_of
-from zmqagents.runtime.cluster.presence import record_is_full
+from zmqagents.runtime.cluster.presence import MemberRecord, record_is_full
 from zmqagents.runtime.cluster.process import claiming
 from zmqagents.runtime.context import running_handler
 from zmqagents.runtime.durable.hosts.absent_types import FEW_SUBSCRIPTIONS
@@ -78,7 +78,8 @@ class Registrations:
             warn_if_immovable(config, agent_type, expected_class, is_keyed=keyed)
         if limits:
             self._registry.limits[agent_type] = limits
-        self._lifecycle.record_changed(size_bytes)
+        if (record := self._record()) is not None:
+            record.type_changed(agent_type, size_bytes)
         self._type_registered(agent_type)
 
     def _type_registered(self, agent_type: str) -> None:
@@ -93,8 +94,10 @@ class Registrations:
         """Track the agents of an AgentChat team, and unregister the teams that were garbage-collected."""
         running = self._lifecycle.running
         self._teams.add(team, agents)
-        self._teams.remove_collected(None if running is None else running.node)
-        self._lifecycle.record_changed()
+        record = self._record()
+        has_removed = self._teams.remove_collected(None if running is None else running.node)
+        if has_removed and record is not None:
+            record.invalidate()
 
     async def add_instance(self, agent: Agent, identity: AgentId) -> None:
         """Register an instance. Raises as ``ZmqAgentRuntime.register_agent_instance`` says."""
@@ -118,7 +121,8 @@ class Registrations:
             self._registry.limits[identity.type] = limits
         if has_capacity:
             self._instance_subscriptions.inherit(key)
-            self._lifecycle.record_changed(size_bytes)
+            if (record := self._record()) is not None:
+                record.instance_changed(key, size_bytes)
         elif running is not None:
             running.record.leave_out(key)
         await self._lifecycle.types_changed(claim)
@@ -142,7 +146,8 @@ class Registrations:
         is_stored = must_outlast and self._can_store(subscription, entry)
         self._subscriptions.add(subscription, owner)
         self._instance_subscriptions.added(subscription)
-        self._lifecycle.record_changed(size_bytes)
+        if running is not None:
+            running.record.entries_changed(size_bytes)
         if running is not None and owner is not None:
             running.subscriptions.poll()
             if is_stored:
@@ -234,9 +239,16 @@ class Registrations:
             if is_in_close() and identity not in self._subscriptions.entries():
                 return  # the deletion or the rollback that has dropped the instance has ended it already
             self._subscriptions.remove(identity)
-        self._lifecycle.record_changed()
+        if (record := self._record()) is not None:
+            record.entries_changed()
 
-    # -- capacity in the record --------------------------------------------------------------------------------
+    # -- the record, and its capacity --------------------------------------------------------------------------
+
+    def _record(self) -> MemberRecord | None:
+        """Return the record of a started runtime. Raises ForkedProcessError."""
+        self._lifecycle.check_process()
+        running = self._lifecycle.running
+        return None if running is None else running.record
 
     def _require_capacity(self, size_bytes: int, what: str) -> None:
         if not self._has_capacity(size_bytes):

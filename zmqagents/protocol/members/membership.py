@@ -13,6 +13,7 @@ import hashlib
 from collections import OrderedDict, deque
 from collections.abc import Iterable, Iterator
 from enum import Enum, auto
+from itertools import islice
 from string import digits
 from typing import NamedTuple
 
@@ -23,9 +24,11 @@ from zmqagents.protocol.members.overlay import FULL_MESH_MAX
 from zmqagents.protocol.wire.bounds import MAX_UINT
 from zmqagents.protocol.wire.frames import DeathEntry, VersionEntry
 from zmqagents.protocol.wire.ids import NodeId
+from zmqagents.protocol.wire.record_edits import EncodedRecord, decode_edits, encode_edits, is_edits
 from zmqagents.protocol.wire.record_pages import MapPage, Pages
 from zmqagents.protocol.wire.records import (
     LEFT,
+    RECORD_EDITS,
     Record,
     SubscriptionEntry,
     apply_changes,
@@ -40,6 +43,8 @@ MAX_NODES = 8_192  # SPEC.md section 10
 MAX_TOMBSTONES = 4_096
 TOMBSTONE_LIFE_S = 600.0  # far longer than stale gossip circulates
 MAX_PUSH_BYTES = 1 << 17  # 32 parts that are small enough for a slow link
+MAX_CHANGES_BYTES = 1 << 20  # in one frame; only a single record may be larger (SPEC.md section 6.3)
+MIN_EDITED_BYTES = 8 << 10  # a smaller record is sent whole, which also repairs the loss of an earlier version
 
 
 class MemberEvent(Enum):
@@ -60,10 +65,16 @@ class MemberChange(NamedTuple):
 
 
 class _Entry(NamedTuple):
-    encoded: bytes
+    whole: EncodedRecord
     record: Record
     mark: int
     """The entry's contribution to the digest."""
+    held: bytes | None
+    """The bytes that it was made from; None if it is the result of edits."""
+
+    @property
+    def encoded(self) -> bytes:
+        return self.whole.encoded
 
     @property
     def version(self) -> int:
@@ -91,32 +102,70 @@ class Membership:
         """The number of times that this node was declared dead."""
         self.own = own
         """Our record as published; ``publish`` replaces it."""
-        self.own_encoded = encode_record(own)
+        self.own_whole = EncodedRecord(own, encode_record(own))
         self._own_changes: deque[bytes] = deque()
-        """Encoded changes of our record, one per version, up to the current one."""
-        self._put(_Entry(self.own_encoded, own, _mark(own)))
+        """Encoded changes or edits of our record, one per version, up to the current one."""
+        self._own_changes_bytes = 0
+        self._put(_entry_of(self.own_whole))
 
     # -- our own record ----------------------------------------------------------------------------------------
 
-    def publish(self, record: Record) -> Record:
-        """Replace our record by ``record`` with the next version; returns the result."""
+    @property
+    def own_encoded(self) -> bytes:
+        """Our whole record's bytes. After edits, the first use encodes them."""
+        return self.own_whole.encoded
+
+    def publish(self, record: Record, *, may_edit: bool = True) -> Record:
+        """Replace our record by ``record`` with the next version; returns the result.
+
+        ``may_edit`` is False if a forwarder can't apply edits. Raises what ``encode_record`` does, changing nothing.
+        """
         if record.node_id != self._own_id:
             raise LocalProtocolError("a node publishes its own record only")
         old, new = self.own, replace(record, version=self.own.version + 1)
-        self._put(_Entry(encode_record(new), new, _mark(new)))
-        changes = encode_changes(old, new)
-        if changes is None:
-            self._own_changes.clear()
+        changes = encode_edits(old, new) if may_edit and self._are_edits_useful() else None
+        if changes is None or len(changes) > MAX_CHANGES_BYTES:
+            whole = EncodedRecord(new, encode_record(new))
+            changes = encode_changes(old, new)
         else:
-            self._own_changes.append(changes)
-            while sum(map(len, self._own_changes)) > len(self.own_encoded) // 2:
-                self._own_changes.popleft()
+            whole = self.own_whole.followed_by(new, len(changes))
+        self._put(_entry_of(whole))
+        self._keep_changes(changes)
         return new
 
-    def own_since(self, version: int) -> list[bytes]:
-        """Return the changes to our record since this version, or else the whole record."""
+    def _are_edits_useful(self) -> bool:
+        """Return whether our record is large, and all members apply edits: they hear the same gossip."""
+        if self.own_whole.max_bytes < MIN_EDITED_BYTES:
+            return False
+        return all(RECORD_EDITS in record.features for record in self.live())
+
+    def _keep_changes(self, changes: bytes | None) -> None:
+        """Remember the step to our present version; None if there is only the whole record."""
+        if changes is None:
+            self._own_changes.clear()
+            self._own_changes_bytes = 0
+            return
+        self._own_changes.append(changes)
+        self._own_changes_bytes += len(changes)
+        while self._own_changes_bytes > self.own_whole.max_bytes // 2:
+            self._own_changes_bytes -= len(self._own_changes.popleft())
+
+    def own_since(self, version: int, reader: NodeId | None = None) -> list[bytes]:
+        """Return the changes to our record since this version, or else the whole record; by default, for gossip."""
         count = self.own.version - version
-        return list(self._own_changes)[-count:] if 0 < count <= len(self._own_changes) else [self.own_encoded]
+        if not 0 < count <= len(self._own_changes):
+            return [self.own_encoded]
+        changes = list(islice(reversed(self._own_changes), count))[::-1]
+        # We may have published edits between our HELLO and the WELCOME that shows what the reader lacks.
+        if reader is not None and not self._applies_edits(reader) and any(map(is_edits, changes)):
+            return [self.own_encoded]
+        if count > 1 and sum(map(len, changes)) > MAX_CHANGES_BYTES:
+            return [self.own_encoded]
+        return changes
+
+    def _applies_edits(self, node_id: NodeId) -> bool:
+        record = self.get(node_id)
+        return record is not None and RECORD_EDITS in record.features
 
     # -- reading -----------------------------------------------------------------------------------------------
 
@@ -191,12 +240,9 @@ class Membership:
         """
         if encoded in self._held:
             return None
-        if is_changes(encoded):
-            whole = apply_changes(encoded, self._at_version)
-            if whole is None:
-                return None  # an earlier change was lost; the digests will reveal it
-            encoded = whole
-        entry = read_entry(encoded, self._known_pages(encoded))
+        entry = self._read(encoded)
+        if entry is None:
+            return None  # it is known, or an earlier change was lost; the digests will reveal that
         record = entry.record
         if record.cluster != self._cluster:
             raise RemoteProtocolError(WireCode.WRONG_CLUSTER, f"a record of cluster {record.cluster!r:.80}")
@@ -207,9 +253,9 @@ class Membership:
             return None
         left = record.phase is LEFT
         tombstone = self._tombstones.get(node_id)
-        if (tombstone is not None and record.version <= tombstone[0]) or (
-            known is not None and (record.version, left, encoded) <= (known.record.version, False, known.encoded)
-        ):
+        if tombstone is not None and record.version <= tombstone[0]:
+            return None
+        if known is not None and not _is_greater(entry, known):
             return None
         if known is None and not left and len(self._entries) >= MAX_NODES:
             raise RemoteProtocolError(WireCode.TOO_LARGE, f"the table holds {MAX_NODES:,} nodes already")
@@ -222,6 +268,17 @@ class Membership:
         if known is None:
             return MemberChange(MemberEvent.JOINED, record, None)
         return MemberChange(MemberEvent.UPDATED, record, known.record)
+
+    def _read(self, encoded: bytes) -> _Entry | None:
+        """Return the entry for a record, changes or edits; None if those apply to a version that the table lacks."""
+        if is_edits(encoded):
+            edits = decode_edits(encoded)
+            base = self._entries.get(edits.node_id)
+            if base is None or base.version != edits.version - 1:
+                return None
+            return _entry_of(base.whole.apply(edits, len(encoded)))
+        whole = apply_changes(encoded, self._at_version) if is_changes(encoded) else encoded
+        return None if whole is None else read_entry(whole, self._known_pages(whole))
 
     def _at_version(self, node_id: NodeId, version: int) -> bytes | None:
         entry = self._entries.get(node_id)
@@ -263,8 +320,8 @@ class Membership:
             )
         self.refutations += 1
         renewed = replace(self.own, version=version + 1)
-        self._own_changes.clear()
-        self._put(_Entry(encode_record(renewed), renewed, _mark(renewed)))
+        self._keep_changes(None)
+        self._put(_entry_of(EncodedRecord(renewed, encode_record(renewed))))
 
     def expire(self, now_s: float) -> None:
         """Drop expired tombstones."""
@@ -311,18 +368,19 @@ class Membership:
         old = self._entries.get(node_id)
         if old is not None:
             self._digest ^= old.mark
-            self._held.discard(old.encoded)
+            self._held.discard(old.held)
         self._entries[node_id] = entry
-        self._held.add(entry.encoded)
+        if entry.held is not None:
+            self._held.add(entry.held)
         if node_id == self._own_id:
-            self.own, self.own_encoded = entry.record, entry.encoded
+            self.own, self.own_whole = entry.record, entry.whole
 
     def _remove(self, node_id: NodeId, version: int, now_s: float) -> None:
         entry = self._entries.pop(node_id, None)
         self.changes += 1
         if entry is not None:
             self._digest ^= entry.mark
-            self._held.discard(entry.encoded)
+            self._held.discard(entry.held)
         self._tombstones.pop(node_id, None)  # keeps the newest last
         self._tombstones[node_id] = (version, now_s)
         while len(self._tombstones) > MAX_TOMBSTONES:
@@ -331,8 +389,18 @@ class Membership:
 
 def read_entry(encoded: bytes, known: tuple[MapPage[SubscriptionEntry], ...] = ()) -> _Entry:
     """Decode a record into a table entry; see ``decode_record``. Raises RemoteProtocolError."""
-    record = decode_record(encoded, known)
-    return _Entry(encoded, record, _mark(record))
+    return _entry_of(EncodedRecord(decode_record(encoded, known), encoded, is_received=True))
+
+
+def _entry_of(whole: EncodedRecord) -> _Entry:
+    return _Entry(whole, whole.record, _mark(whole.record), whole.cached)
+
+
+def _is_greater(entry: _Entry, known: _Entry) -> bool:
+    """Return whether an entry replaces a live one. Only a tie needs their bytes."""
+    if entry.version != known.version:
+        return entry.version > known.version
+    return not entry.live or entry.encoded > known.encoded
 
 
 def _mark(record: Record) -> int:

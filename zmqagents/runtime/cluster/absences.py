@@ -264,7 +264,7 @@ def _absence_of(record: Record) -> Absence:
         started_ms=record.started_ms,
         runner="" if has_died else _runner_of(record),
         types=frozenset(name for name in record.types if not _TEAM_TYPE.search(name)),
-        instances=record.pinned,
+        instances=frozenset(record.pinned),
         subscriptions=tuple(record.subscriptions.values()),
     )
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import OrderedDict
 
 from zmqagents.protocol.members.directory import MAX_FORMER_INSTANCES
-from zmqagents.protocol.members.membership import MemberChange
+from zmqagents.protocol.members.membership import MemberChange, MemberEvent
 from zmqagents.protocol.wire.ids import AgentKey
 
 
@@ -25,8 +25,11 @@ class ForgottenInstances:
     def member_changed(self, change: MemberChange) -> None:
         """Compare a member's instances with its earlier ones. One that leaves or dies keeps them in its last record."""
         instances = change.record.pinned
-        for key in self._keys.keys() & instances:
-            del self._keys[key]
+        registered = instances
+        if change.change is MemberEvent.UPDATED and change.previous is not None:
+            registered = instances - change.previous.pinned  # it may have thousands
+        for key in registered:
+            self._keys.pop(key, None)
         if change.previous is not None:
             self._keys.update(dict.fromkeys(sorted(change.previous.pinned - instances)))
         while len(self._keys) > MAX_FORMER_INSTANCES:

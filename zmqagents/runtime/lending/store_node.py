@@ -24,7 +24,9 @@ from zmqagents.transport.base import Transport
 
 MIN_PAYLOAD_BYTES = 1 << 31  # one request or response may hold several states of ``max_message_bytes``
 _LEAVE_S = 1.0  # for the last responses to be acknowledged
-_LINK_FEATURES = frozenset({records.CAUSALITY, records.CLOSES_IDLE, records.LINK_GOSSIP, records.SEGMENTS})
+_LINK_FEATURES = frozenset(
+    {records.CAUSALITY, records.CLOSES_IDLE, records.LINK_GOSSIP, records.RECORD_EDITS, records.SEGMENTS}
+)
 
 
 class NodeSettings(NamedTuple):
