@@ -24,6 +24,7 @@ from zmqagents.protocol.members.placement import Balancer, Policy
 from zmqagents.protocol.wire import codec
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import agent_type_of
+from zmqagents.protocol.wire.record_edits import EncodedRecord, decode_edits
 from zmqagents.protocol.wire.records import (
     AppVersion,
     CensusReport,
@@ -39,8 +40,19 @@ from zmqagents.protocol.wire.records import (
 from zmqagents.transport.zeromq.curve import KeyPair
 
 FOLDER = Path(__file__).parents[2] / "vectors"
-VALID_FILES = ("control", "data", "gossip", "records", "causality", "stored_events", "releases", "censuses", "segments")
-FEATURE_FIELDS = ("cause", "stamp", "token", "crashes", "requires", "release", "packed_bytes")
+VALID_FILES = (
+    "control",
+    "data",
+    "gossip",
+    "records",
+    "causality",
+    "stored_events",
+    "releases",
+    "censuses",
+    "segments",
+    "edits",
+)
+FEATURE_FIELDS = ("cause", "stamp", "token", "crashes", "requires", "release", "packed_bytes", "applies_edits")
 """Fields at the end of a frame that vectors leave out where they are nil, as nodes without the feature do."""
 RECORD_FEATURE_FIELDS = ("write_behind", "keeps_agents", "censuses")
 """Fields of a record that vectors leave out where they are false or empty."""
@@ -110,6 +122,9 @@ def decode(form: str, parts: list[bytes]) -> Any:
         return _plain(codec.unpack_records(parts[0]))
     if form == "changes":
         return _plain(decode_record(apply_changes(parts[1], lambda _id, _version: parts[0]) or b""))
+    if form == "edits":
+        base = EncodedRecord(decode_record(parts[0]), parts[0], is_received=True)
+        return _plain(base.apply(decode_edits(parts[1]), len(parts[1])).encoded)
     return _plain(decode_record(parts[0]))
 
 

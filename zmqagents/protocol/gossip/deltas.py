@@ -14,7 +14,7 @@ from zmqagents.protocol.wire.records import is_changes
 
 GATHER_S = 0.02  # updates within this time share a DELTA; adds 0.1 s over the five hops between 1,000 nodes
 DELTA_EVERY_S = 0.1  # rate limit under load: 10 DELTAs a second to each listener
-MAX_CHANGES = 32  # to one record in one DELTA; beyond that, the whole record is sent
+MAX_CHANGES = 32  # to one record in one DELTA; beyond that, the whole record is sent, unless it is much larger
 MAX_DEATHS = 4_096  # in one DELTA: 110 kB; anti-entropy spreads the rest
 
 
@@ -32,7 +32,7 @@ class DeltaBatch:
     def record(self, node_id: NodeId, encoded: bytes) -> None:
         """Add a node's new record, which may say that it has left, or changes to its record."""
         known = self._records.get(node_id, []) if is_changes(encoded) else []
-        if len(known) < MAX_CHANGES:
+        if len(known) < MAX_CHANGES or sum(map(len, known)) < self._state.membership.max_bytes(node_id) // 2:
             self._records[node_id] = [*known, encoded]
         else:
             self._records[node_id] = [self._state.membership.encoded(node_id) or encoded]

@@ -192,6 +192,11 @@ class Membership:
         entry = self._entries.get(node_id)
         return entry.encoded if entry is not None and entry.live else None
 
+    def max_bytes(self, node_id: NodeId) -> int:
+        """Return at least the size of a node's record, without encoding it; 0 if there is none."""
+        entry = self._entries.get(node_id)
+        return 0 if entry is None else entry.whole.max_bytes
+
     def live(self) -> Iterator[Record]:
         """Return the records of all live nodes, including this one."""
         return (entry.record for entry in self._entries.values())

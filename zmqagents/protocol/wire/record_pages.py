@@ -184,6 +184,12 @@ class PagedSet(AbstractSet[str]):
     def __len__(self) -> int:
         return len(self.members)
 
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, AbstractSet) and len(self) == len(other) and not self - other
+
+    def __hash__(self) -> int:
+        return hash(frozenset(self))
+
     def __sub__(self, other: AbstractSet[Any]) -> frozenset[str]:
         if not isinstance(other, PagedSet):
             return frozenset(self).difference(other)

@@ -112,6 +112,8 @@ class AbsentHosts:
         self._entries: dict[NodeId, _Entry] = {}
         self._pruned_at = -1
         """The number of changes of the membership table that the entries take into account."""
+        self._pruned_version = 0
+        """The same for the directory's version."""
 
     def __bool__(self) -> bool:
         return bool(self._current())
@@ -159,22 +161,33 @@ class AbsentHosts:
         membership = self._node.membership
         has_changed = self._pruned_at != membership.changes
         self._pruned_at = membership.changes
+        changed = self._node.directory.changed_since(self._pruned_version)
+        self._pruned_version = self._node.directory.version
         if has_changed:
             self._find_successors(now_ms)
         for node_id, entry in list(self._entries.items()):
             if has_changed:
-                entry.absence = self._unhosted(entry.absence)
+                entry.absence = self._unhosted(entry.absence, changed)
             is_empty = not (entry.absence.types or entry.absence.instances)
             is_succeeded = entry.succeeded_ms is not None and now_ms - entry.succeeded_ms >= SUCCESSION_MS
             if is_empty or is_succeeded or now_ms - entry.since_ms >= LIFE_MS:
                 del self._entries[node_id]
 
-    def _unhosted(self, absence: Absence) -> Absence:
+    def _unhosted(self, absence: Absence, changed: set[str] | None = None) -> Absence:
+        """Return the absence without what has a host. Given the ``changed`` types and instances, look only at those."""
         directory = self._node.directory
-        types = frozenset(name for name in absence.types if not directory.process_count(name))
-        unregistered = (key for key in absence.instances if directory.instance_host(key) is None)
-        instances = frozenset(key for key in unregistered if not directory.hosts(agent_type_of(key)))
-        return replace(absence, types=types, instances=instances)
+        types = absence.types
+        instances = absence.instances
+        if changed is not None:
+            types &= changed
+        if changed is not None and not any(map(directory.hosts, changed)):  # a type's host has all its instances
+            instances &= changed
+        hosted = {key for key in instances if directory.instance_host(key) or directory.hosts(agent_type_of(key))}
+        return replace(
+            absence,
+            types=absence.types.difference(filter(directory.process_count, types)),
+            instances=absence.instances - hosted,
+        )
 
     def _find_successors(self, now_ms: int) -> None:
         """Find the member that has taken each host's place: its runner's newer worker, or one with its name."""

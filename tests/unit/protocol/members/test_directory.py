@@ -37,7 +37,7 @@ class TestPlacement:
     @pytest.mark.parametrize("policy", ["by_key", "least_loaded"])
     def test_is_home_agrees_with_home_among_many_unequal_hosts(self, policy: str) -> None:
         hosts = [replace(host(name, policy, name % 3), features=frozenset({SHARES_WORK})) for name in range(1, 21)]
-        hosts[0] = replace(hosts[0], pinned=tuple(KEYS[:5]))
+        hosts[0] = replace(hosts[0], pinned=frozenset(KEYS[:5]))
         hosts[1] = replace(hosts[1], quiet=True)
         hosts[4] = replace(hosts[4], features=frozenset({SHARES_WORK, NO_STORE}))
         homes = list(map(directory_of(*hosts).home, KEYS[:100]))

@@ -115,7 +115,9 @@ def bench() -> Bench:
 class TestAttaching:
     def test_attach_is_answered_with_the_whole_roster_and_its_token(self, bench: Bench) -> None:
         bench.attach(B)
-        assert bench.say(A, f.Attach(1, 1, CLUSTER, 7), to=ANYONE) == [(A, f.Roster(7, True, True, [B, A], []))]
+        assert bench.say(A, f.Attach(1, 1, CLUSTER, 7), to=ANYONE) == [
+            (A, f.Roster(7, True, True, [B, A], [], applies_edits=True))
+        ]
         assert set(bench.relay.attached) == {A, B}
 
     def test_several_new_nodes_are_announced_in_one_message(self, bench: Bench) -> None:
@@ -126,7 +128,7 @@ class TestAttaching:
 
     def test_second_attach_is_answered_and_changes_nothing(self, bench: Bench) -> None:
         bench.attach(A)
-        assert bench.say(A, f.Attach(1, 1, CLUSTER, 9)) == [(A, f.Roster(9, True, True, [A], []))]
+        assert bench.say(A, f.Attach(1, 1, CLUSTER, 9)) == [(A, f.Roster(9, True, True, [A], [], applies_edits=True))]
         assert bench.settle() == []
 
     def test_long_list_comes_in_pages(self) -> None:
@@ -323,7 +325,9 @@ class TestLosing:
         heard = bench.wait(2 * TRY_S + COALESCE_S)
         assert [frame for receiver, frame in heard if receiver == B] == [change(A)]
         to_a = [frame for receiver, frame in heard if receiver == A]
-        assert to_a[:2] == [change(), f.Roster(0, True, True, [B, A], [])], "ahead of what is relayed to it"
+        assert to_a[:2] == [change(), f.Roster(0, True, True, [B, A], [], applies_edits=True)], (
+            "ahead of what is relayed to it"
+        )
         assert bench.relay.take_events() == [Attached(A)]
 
     def test_node_that_reconnects_late_has_to_attach(self, bench: Bench) -> None:
@@ -409,7 +413,7 @@ class TestLosing:
         bench.attach(A)
         bench.relay.overflowed(A, bench.now_s)
         heard = [frame for _, frame in bench.wait(5 * KEEP_ALIVE_S)]
-        assert heard[0] == f.Roster(0, True, True, [A], [])
+        assert heard[0] == f.Roster(0, True, True, [A], [], applies_edits=True)
         assert set(map(str, heard[1:])) == {str(change())}
 
     def test_detached_node_is_asked_to_attach_despite_the_rate_limit(self, bench: Bench) -> None:
