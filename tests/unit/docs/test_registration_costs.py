@@ -1,6 +1,7 @@
-"""benchmarks/README.md says what a session costs if it has a registered instance, and if it only has a key."""
+"""A registration costs the same however many there are, and benchmarks/README.md says how much that is."""
 
 import asyncio
+import cProfile
 import uuid
 from contextlib import contextmanager
 from types import SimpleNamespace
@@ -13,7 +14,7 @@ from tests.support.clusters import node_of
 from tests.support.effort import soak
 from tests.support.limits_page import TEXT, assert_costs_are_stated
 from tests.twins.transport import Pipe
-from zmqagents.protocol.members import membership
+from zmqagents.protocol.wire import record_edits, records
 from zmqagents.runtime.cluster.presence import FULL_BYTES
 
 
@@ -32,13 +33,13 @@ def new_session(agent_type):
 
 @contextmanager
 def counting():
-    """Counts the bytes of the records that are encoded, and of all that is sent."""
-    counts = SimpleNamespace(encoded=0, sent=0)
-    encode_record = membership.encode_record
+    """Counts the bytes of the records and edits that are encoded, those of all that is sent, and function calls."""
+    counts = SimpleNamespace(encoded=0, sent=0, calls=0)
+    write = records.write
     put = Pipe.put
 
-    def encoding(record):
-        encoded = encode_record(record)
+    def writing(value):
+        encoded = write(value)
         counts.encoded += len(encoded)
         return encoded
 
@@ -46,8 +47,14 @@ def counting():
         counts.sent += sum(map(len, parts))
         return put(pipe, parts)
 
-    with mock.patch.object(membership, "encode_record", encoding), mock.patch.object(Pipe, "put", sending):
+    with (
+        mock.patch.object(records, "write", writing),
+        mock.patch.object(record_edits, "write", writing),
+        mock.patch.object(Pipe, "put", sending),
+        cProfile.Profile() as profile,
+    ):
         yield counts
+    counts.calls = sum(entry.callcount for entry in profile.getstats())
 
 
 @pytest.mark.slow
@@ -58,6 +65,7 @@ async def test_session_costs_what_the_page_says(wired, count):
     for _ in range(count):
         await Assistant().register_instance(host, new_session("assistant"))
     await wired.host(heartbeat_s=1)
+    await Assistant().register_instance(host, new_session("assistant"))  # the peer divides the record into pages
     await host.send_message("Hello", new_session("keyed"))
     await asyncio.sleep(1)
     with counting() as with_key:

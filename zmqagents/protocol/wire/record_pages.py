@@ -200,7 +200,7 @@ class PagedSet(AbstractSet[str]):
         return frozenset(other).difference(self)
 
     @classmethod
-    def _from_iterable(cls, keys: Iterable[str]) -> frozenset[str]:
+    def _from_iterable[T](cls, keys: Iterable[T]) -> frozenset[T]:
         return frozenset(keys)
 
 

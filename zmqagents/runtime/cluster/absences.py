@@ -185,7 +185,7 @@ class AbsentHosts:
         hosted = {key for key in instances if directory.instance_host(key) or directory.hosts(agent_type_of(key))}
         return replace(
             absence,
-            types=absence.types.difference(filter(directory.process_count, types)),
+            types=absence.types - {name for name in types if directory.process_count(name)},
             instances=absence.instances - hosted,
         )
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from tests.unit.protocol.builders import make_record, node_id, request
 from zmqagents.errors import WireCode
@@ -16,6 +17,7 @@ from zmqagents.protocol.connections.forwarders import (
     MAX_ROSTER,
 )
 from zmqagents.protocol.link.link import LinkStatus
+from zmqagents.protocol.members.membership import MIN_EDITED_BYTES
 from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.codec import (
@@ -27,7 +29,8 @@ from zmqagents.protocol.wire.codec import (
     encode_gossip,
 )
 from zmqagents.protocol.wire.ids import ANYONE, NodeId
-from zmqagents.protocol.wire.records import encode_record
+from zmqagents.protocol.wire.record_edits import is_edits
+from zmqagents.protocol.wire.records import RECORD_EDITS, encode_record
 
 OWN, PEER = node_id("own"), node_id("peer")
 FORWARDER, OTHER = node_id("forwarder"), node_id("other")
@@ -397,3 +400,17 @@ def test_peer_that_greets_through_a_forwarder_is_no_longer_reached_on_its_own_co
     assert wire.node.reach_of(PEER, wire.now_s).path == "accepted"
     wire.hear(hello, source=PEER, session=7)
     assert wire.node.reach_of(PEER, wire.now_s).path == "forwarded"
+
+
+@pytest.mark.parametrize("applies_edits", [True, None])
+def test_large_record_is_edited_only_if_the_forwarder_applies_edits(applies_edits: bool | None) -> None:
+    wire = Wire()
+    node = wire.node
+    node.publish_record(replace(node.record, features=frozenset({RECORD_EDITS, "x" * MIN_EDITED_BYTES})))
+    wire.up()
+    wire.hear(f.Roster(1, True, True, [OWN], [], applies_edits))
+
+    node.publish_record(replace(node.record, pinned=frozenset({"camera/door"})))
+
+    [news] = node.membership.own_since(node.record.version - 1)
+    assert is_edits(news) == bool(applies_edits)
