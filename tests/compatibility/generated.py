@@ -9,7 +9,7 @@ import os
 import sys
 from collections import OrderedDict, deque
 from collections.abc import Sequence
-from dataclasses import dataclass, field, is_dataclass
+from dataclasses import dataclass, field
 from decimal import Decimal
 from functools import cache
 from pathlib import PurePosixPath
@@ -22,6 +22,7 @@ import sqlmodel
 from autogen_core import FunctionCall, models
 from pydantic import BaseModel, Field, RootModel, SecretStr, field_serializer
 
+from tests.support.descriptions import described
 from zmqagents import CborSerializer, MsgpackSerializer, SerializationError, __version__
 from zmqagents.runtime.serialization import sameness
 from zmqagents.runtime.serialization.content_types import JSON, TAGGED_JSON
@@ -191,22 +192,6 @@ def message(depth):
         lambda: [value(depth), one_of({"a", "b"}, None)],
     )
     return make()
-
-
-def described(item):
-    """Return all that a receiver can tell of a value, which is more than ``==`` compares."""
-    if isinstance(item, BaseModel):
-        fields = {name: getattr(item, name) for name in type(item).model_fields}
-        inside = [described(fields), described(item.model_extra), sorted(item.model_fields_set)]
-    elif is_dataclass(item):
-        inside = described(vars(item))
-    elif isinstance(item, dict):
-        inside = described(list(item.items()))
-    elif isinstance(item, (list, tuple)):
-        inside = list(map(described, item))
-    else:
-        inside = repr(item)
-    return [type(item).__name__, inside]
 
 
 def through_json(sent, payloads, accepted):

@@ -55,3 +55,14 @@ def test_previous_release_ignores_zones_and_reads_results_with_validators(previo
     *messages, results = theirs.splitlines()
     assert all(line.startswith("True") for line in messages)
     assert (results.count("=500)"), results.count("Europe/Berlin")) == (2, 1)
+
+
+@pytest.mark.slow
+@pytest.mark.real_start
+def test_previous_release_reads_compact_payloads_and_hashes_the_same_bytes(previous, tmp_path):
+    program, path = ("-m", "tests.compatibility.compact"), str(tmp_path / "payloads")
+    run_python(ROOT, *program, "write", path)
+    theirs, ours = (run_python(source, *program, "read", path) for source in (previous, ROOT))
+
+    assert theirs == ours
+    assert {line.split()[0] for line in theirs.splitlines()} == {"True"}

@@ -45,6 +45,8 @@ class _Writing(threading.local):
     """Whether the writer has met a validator, a row or a time zone; see ``review``."""
     is_form = False
     """Whether the payload won't be decoded, and so is never reviewed; see ``PayloadRegistry.form_of``."""
+    is_compact = False
+    """Whether a literal field may stand in for a type table; see ``compact``."""
 
 
 writing = _Writing()

@@ -20,9 +20,9 @@ from zmqagents.runtime.serialization import content_types
 from zmqagents.runtime.serialization.batches import converter_of
 from zmqagents.runtime.serialization.foreign_data import Corrector, corrected
 from zmqagents.runtime.serialization.json_codecs import StructuredSerializer
-from zmqagents.runtime.serialization.pydantic_models import restored, unset_tree
 from zmqagents.runtime.serialization.tagged.compiler import instance_of
 from zmqagents.runtime.serialization.tagged.instances import restoring
+from zmqagents.runtime.serialization.unset import restored, unset_tree
 from zmqagents.runtime.serialization.zones import ZONES
 
 _VALUE = "$value"

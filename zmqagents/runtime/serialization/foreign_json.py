@@ -10,14 +10,13 @@ A content type of its own was rejected, since a process that doesn't know it cou
 
 from __future__ import annotations
 
-import base64
 import dataclasses
 import json
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from decimal import Decimal
 from functools import lru_cache, partial
-from typing import Any
+from typing import Any, cast
 
 from pydantic import BaseModel, PlainSerializer, RootModel, WrapSerializer
 from pydantic_core import to_json
@@ -35,13 +34,17 @@ from zmqagents.runtime.serialization.plain_data import is_plain_json
 from zmqagents.runtime.serialization.pydantic_models import SECRETS, dump_revealed, has_serializer, holds_secret
 from zmqagents.runtime.serialization.shape import UnfitError, python_scalar
 from zmqagents.runtime.serialization.tagged.instances import plain_value
+from zmqagents.runtime.serialization.tagged.scalars import BytesShape
 
 # -- reading -------------------------------------------------------------------------------------------------------
 
 
+_BYTES = BytesShape(keyed=False)
+
+
 def _from_base64(text: str) -> bytes:
     try:
-        return base64.b64decode(text.replace("-", "+").replace("_", "/"), validate=True)
+        return cast("bytes", _BYTES.load(text.replace("-", "+").replace("_", "/"), None))
     except ValueError:
         raise ValueError('expected Base64: for text, declare str, or give the model val_json_bytes="utf8"') from None
 
@@ -169,7 +172,9 @@ def _custom_fields(cls: Any) -> set[str]:
 def _with_base64(value: Any) -> Any:
     """Return what pydantic can write, with bytes as Base64, and models and secrets as plain data."""
     if isinstance(value, (bytes, bytearray)):
-        return base64.b64encode(value).decode()
+        import pybase64  # noqa: PLC0415 - most processes never need it
+
+        return pybase64.b64encode_as_string(value)
     if isinstance(value, BaseModel):
         return _model_with_base64(value)
     if isinstance(value, SECRETS):

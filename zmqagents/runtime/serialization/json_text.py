@@ -32,7 +32,13 @@ def encode(data: Any) -> bytes:
     except UnicodeEncodeError:
         if find(data, lambda item: isinstance(item, str) and _SURROGATE_PAIR.search(item)) is not None:
             raise
-        return json.dumps(data, separators=(",", ":"), allow_nan=False).encode()
+        return json.dumps(data, separators=(",", ":"), allow_nan=False, default=_parsed).encode()
+
+
+def _parsed(raw: Any) -> Any:
+    if type(raw) is not msgspec.Raw:
+        raise TypeError(f"{type(raw).__name__} has no JSON representation")
+    return msgspec.json.decode(raw)
 
 
 def encode_record(data: Any) -> bytes:

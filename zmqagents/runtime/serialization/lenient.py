@@ -21,6 +21,7 @@ from zmqagents.runtime.serialization.serializer import unwritable
 from zmqagents.runtime.serialization.shape import bounded, split
 from zmqagents.runtime.serialization.tagged import compiler
 from zmqagents.runtime.serialization.tagged.unchecked import UNCHECKED
+from zmqagents.runtime.serialization.unset import unset_tree
 
 
 @lru_cache(maxsize=1_024)
@@ -62,7 +63,7 @@ def write_unchecked(message: Any) -> bytes:
     cls: Any = type(message)
     try:
         data, tables = compiler.unchecked_instance_of(cls).dump(message, binary=False)
-        return compiler.write(message, data, [UNCHECKED, tables])
+        return compiler.write(data, [UNCHECKED, tables], unset_tree(message))
     except BaseException as error:  # noqa: BLE001 - the class may raise anything
         raise_if_interrupted(error)
         raise unwritable(message, error) from bounded(error)

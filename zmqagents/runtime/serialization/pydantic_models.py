@@ -1,9 +1,8 @@
-"""What pydantic's own JSON loses of a model: secrets, unset fields, and the effects of some settings."""
+"""What pydantic's own JSON loses of a model: secrets, and the effects of some settings."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from decimal import Decimal
+from collections.abc import Callable
 from typing import Any, cast
 
 from pydantic import (
@@ -20,23 +19,23 @@ from pydantic import (
 )
 from pydantic_core import to_jsonable_python
 
-from zmqagents.runtime.serialization.annotations import (
-    children,
-    find,
-    is_flat_model,
-    is_special,
-    mentions,
-    sent_fields,
-)
-from zmqagents.runtime.serialization.plain_data import SCALARS, has_only_scalars
-from zmqagents.runtime.serialization.zones import ZONES, with_zones
+from zmqagents.runtime.serialization.annotations import find, is_special, mentions
+from zmqagents.runtime.serialization.plain_data import SCALARS
 
 # -- secrets, and lone surrogates in keys, which pydantic replaces in JSON -----------------------------------------
 
 MASK = "**********"
 REPLACED_SURROGATE = "\ufffd" * 3
+_MASK_BYTES = MASK.encode()
+_REPLACED_BYTES = REPLACED_SURROGATE.encode()
 
 SECRETS = (SecretStr, SecretBytes, Secret)
+
+
+def may_have_losses(text: bytes) -> bool:
+    """Return whether pydantic may have masked a secret in this JSON, or replaced a surrogate."""
+    # The search for a single byte is many times faster.
+    return (_MASK_BYTES[0] in text and _MASK_BYTES in text) or (_REPLACED_BYTES[0] in text and _REPLACED_BYTES in text)
 
 
 def declares_secret(annotation: Any) -> bool:
@@ -98,78 +97,6 @@ def _dumped(item: Any) -> Any:
     if isinstance(item, dict):
         return {name: _dumped(inner) for name, inner in item.items()}
     return list(map(_dumped, item)) if isinstance(item, (list, tuple)) else to_jsonable_python(item)
-
-
-# -- unset fields, so that ``exclude_unset`` works at the receiver -------------------------------------------------
-# Their values are still sent: a default may come from a factory, and a peer in another language has no defaults. The
-# *unset tree* mirrors the message: ``{"": [names of unset fields], field or position: tree}``.
-
-_HERE = ""
-# Sets are among them because their order differs at the receiver.
-_LEAVES = SCALARS | {Decimal, set, frozenset}
-
-
-def unset_tree(value: Any) -> dict[str, Any]:
-    """Return the unset tree; empty if every field was set."""
-    try:
-        return _tree(value)
-    except RecursionError:  # a cycle, which a custom serializer may break
-        return {}
-
-
-def _tree(value: Any) -> dict[str, Any]:
-    tree: dict[str, Any] = {}
-    cls: Any = type(value)
-    if cls is list or cls is dict:
-        if has_only_scalars(value):
-            return tree
-    elif isinstance(value, BaseModel):
-        given = value.__pydantic_fields_set__
-        for name in sent_fields(cls):
-            if name not in given:
-                tree.setdefault(_HERE, []).append(name)
-        if is_flat_model(value):
-            return tree
-    for key, child in _members(value):
-        # An extra field whose name is empty is skipped: its tree would replace the list of unset names.
-        if type(child) not in _LEAVES and key != _HERE:
-            subtree = _tree(child)
-            if subtree:
-                tree[str(key)] = subtree
-    return tree
-
-
-def restored(message: Any, tree: Any) -> Any:
-    """Return a decoded message with what its unset tree holds: the unset fields, and the time zones."""
-    if not tree:
-        return message
-    zones = tree.pop(ZONES, None)
-    _restore_unset(message, tree)
-    return message if zones is None else with_zones(message, zones)
-
-
-def _restore_unset(value: Any, tree: Any) -> None:
-    """Mark the fields as unset again. Members that the receiver's classes don't have are skipped."""
-    if not tree:
-        return
-    unset = tree.get(_HERE, ())
-    if isinstance(value, BaseModel):
-        value.__pydantic_fields_set__.difference_update(unset)
-    if unset and len(tree) == 1:
-        return
-    for key, child in _members(value):
-        if key != _HERE:
-            subtree = tree.get(str(key))
-            if subtree:
-                _restore_unset(child, subtree)
-
-
-def _members(value: Any) -> Iterable[tuple[Any, Any]]:
-    if type(value) is list:
-        return enumerate(value)
-    if isinstance(value, dict):
-        return enumerate(value.values())
-    return children(value)
 
 
 # -- settings with which a model's own JSON doesn't validate to an equal model -------------------------------------

@@ -23,9 +23,10 @@ from zmqagents.runtime.serialization.annotations import children, contents, is_f
 from zmqagents.runtime.serialization.attachments import Encoded, write_into
 from zmqagents.runtime.serialization.names import is_structured
 from zmqagents.runtime.serialization.plain_data import SCALARS, has_only_scalars
-from zmqagents.runtime.serialization.pydantic_models import excludes_required_field, unset_tree
+from zmqagents.runtime.serialization.pydantic_models import excludes_required_field
 from zmqagents.runtime.serialization.shape import UnfitError, bounded, is_ndarray
 from zmqagents.runtime.serialization.tagged.compiler import instance_of
+from zmqagents.runtime.serialization.unset import unset_tree
 from zmqagents.runtime.serialization.validators import has_validators, holds_validators
 from zmqagents.runtime.serialization.zones import ZONES
 

@@ -3,6 +3,7 @@
 A shape is compiled from a type annotation. ``dump`` converts a value to what JSON can represent. What this plain data
 omits goes into a *type table*: the class of each value that the annotation doesn't determine. ``load`` builds
 the value from both, innermost first. ``exact`` says whether the plain data alone would be enough.
+``all_exact`` says that of a *column*, such as one field of all the models in a list, mostly in compiled loops.
 
 A type table mirrors the data::
 
@@ -23,7 +24,7 @@ from __future__ import annotations
 
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
 from pydantic import ValidationError
@@ -75,6 +76,10 @@ class Shape(ABC):
         """Return whether the plain data of ``value`` alone leads back to an equal value of the same class."""
         return self.closed
 
+    def all_exact(self, column: Collection[Any]) -> bool:
+        """Return whether all the values are ``exact``. There must be at least one."""
+        return self.verbatim.issuperset(map(type, column)) or all(map(self.exact, column))
+
     def key_of(self, value: Any) -> str:
         """Return the key that distinguishes ``value`` from the values of other shapes."""
         return self.key
@@ -112,6 +117,17 @@ class Shape(ABC):
     @abstractmethod
     def load(self, data: Any, table: TypeTable | None) -> Any:
         """Build the value. Raises UnfitError, or what the class raises, if the data can't be read."""
+
+
+class CompositeShape(Shape):
+    """A shape whose values contain others, which it checks by columns."""
+
+    def exact(self, value: Any) -> bool:
+        return self.all_exact((value,))
+
+    @abstractmethod
+    def all_exact(self, column: Collection[Any]) -> bool:
+        """Return whether all the values are ``exact``."""
 
 
 def dump_parts(

@@ -18,6 +18,7 @@ from zmqagents.runtime.serialization.serializer import Serializer
 from zmqagents.runtime.serialization.shape import UnfitError, kind_of
 from zmqagents.runtime.serialization.tagged import compiler
 from zmqagents.runtime.serialization.tagged.compiler import shape_of
+from zmqagents.runtime.serialization.unset import unset_tree
 
 NULL_NAME = "null"
 _encode = json.Encoder().encode
@@ -88,7 +89,7 @@ def _read_float(payload: Part) -> float:
 
 
 def _write_tagged(value: Any) -> bytes:
-    return compiler.write(value, *_ANYTHING.dump(value, binary=False))
+    return compiler.write(*_ANYTHING.dump(value, binary=False), unset_tree(value))
 
 
 VALUE_SERIALIZERS: dict[type, tuple[ValueSerializer, ...]] = {
