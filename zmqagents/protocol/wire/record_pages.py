@@ -92,11 +92,6 @@ def paged[V](entries: Mapping[str, V]) -> Mapping[str, V]:
     return Pages(tuple(map(MapPage, pages)), len(entries))
 
 
-def values_of[V](entries: Mapping[str, V]) -> Iterable[V]:
-    """Return a map's values."""
-    return entries.values()
-
-
 def changed[V](entries: Mapping[str, V], key: str, value: V | None) -> Mapping[str, V]:
     """Return a copy of a map in which the key has another value, or is removed for None."""
     if value is None:
