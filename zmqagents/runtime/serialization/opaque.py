@@ -15,6 +15,8 @@ from zmqagents.runtime.serialization.content_types import unmarked
 from zmqagents.runtime.serialization.exceptions import wire_text
 from zmqagents.runtime.serialization.registry import Accepts, PayloadRegistry, as_foreign, encode_unchanged
 
+_RELAYED = "_zmqagents_is_relayed"
+
 
 class OpaquePayload(UnknownPayload):
     """An encoded message. Agents receive it unchanged, whereas an ``UnknownPayload`` would be refused."""
@@ -33,6 +35,16 @@ class OpaquePayload(UnknownPayload):
 def shown_class(message: Any) -> type:
     """Return the class by which a message is named: its own, or for an ``UnknownPayload`` that of its type name."""
     return OpaquePayload.named(str(message.type_name)) if type(message) is UnknownPayload else type(message)
+
+
+def mark_relayed(request: UnknownPayload) -> None:
+    """Say that the caller only passes the response's JSON on, so that decoding it would be wasted."""
+    vars(request)[_RELAYED] = True
+
+
+def is_relayed(request: UnknownPayload) -> bool:
+    """Return whether ``mark_relayed`` was called for the request."""
+    return _RELAYED in vars(request)
 
 
 class OpaquePayloads(PayloadRegistry):
