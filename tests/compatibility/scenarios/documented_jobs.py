@@ -311,6 +311,11 @@ async def begin(scene):
 async def finish(scene):
     runtime = await start(scene)
     expected = WAITING | BACKING_OFF | {"interrupted": "post post end"}
+    counts = {"events": 2, "defaults": 1, "outside": 1, "interrupted": 1}
+    if scene.is_imported and scene.is_from_before("0.14.0"):  # that export has no outcomes, so the step calls again
+        del expected["interrupted"]
+        await until(job_of(runtime, "interrupted"), lambda status: status.finished)
+        counts["interrupted"] = 2
     outcomes = {}
     for job_id in expected:
         job = job_of(runtime, job_id)
@@ -327,7 +332,6 @@ async def finish(scene):
     outside = job_of(runtime, "call_outside_steps")
     await outside.signal("go")
     assert (await until(outside, lambda status: status.finished or status.difference)).state == "queued"
-    counts = {"events": 2, "defaults": 1, "outside": 1, "interrupted": 1}
     assert await runtime.agent_save_state(LEDGER) == counts
     assert await outside.resume(changed="run")
     await outside.result()
