@@ -99,5 +99,5 @@ def test_ctrl_c_in_work_that_starts_at_once_ends_the_loop_though_its_starter_cat
             Tasks(lambda: None).start(interrupted(), Context(), lambda _: None)
         await asyncio.sleep(0)
 
-    with pytest.raises(KeyboardInterrupt):
-        asyncio.run(main())
+    with pytest.raises(KeyboardInterrupt), ThreadPoolExecutor() as thread:  # as above
+        thread.submit(asyncio.run, main()).result()
