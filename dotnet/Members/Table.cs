@@ -24,7 +24,8 @@ namespace ZmqAgents.Members
 
         /// <summary>
         /// Raised with the old and the new record when a member joins (the old one is null), changes, leaves (the new
-        /// one has that phase), or dies (the new one is null).
+        /// one has that phase), or dies (the new one is null). Edits change a record in place, so both may be one
+        /// object.
         /// </summary>
         public Action<Record, Record> Changed { get; set; }
 
@@ -65,6 +66,11 @@ namespace ZmqAgents.Members
         /// <summary>Stores a record if it is newer. Throws <see cref="ProtocolException"/> if it is invalid.</summary>
         public void Merge(ArraySegment<byte> data, double now)
         {
+            if (Edits.IsEdits(data))
+            {
+                MergeEdits(data, now);
+                return;
+            }
             if (Record.IsChanges(data))
             {
                 var whole = Record.Apply(data, Encoded);
@@ -98,7 +104,7 @@ namespace ZmqAgents.Members
                 return;
             }
             _gone.Remove(record.NodeId);
-            _live[record.NodeId] = new Entry { Record = record, Encoded = encoded };
+            _live[record.NodeId] = new Entry(record, encoded);
             Version++;
             Changed(known?.Record, record);
         }
@@ -123,6 +129,26 @@ namespace ZmqAgents.Members
         /// Removes a node of unknown liveness without a tombstone, so that any record of it restores it.
         /// </summary>
         public void Forget(NodeId node) => Remove(node, null);
+
+        private void MergeEdits(ArraySegment<byte> data, double now)
+        {
+            var edits = Edits.Decode(data);
+            Entry known;
+            if (!_live.TryGetValue(edits.NodeId, out known) || known.Record.Version != edits.Version - 1)
+            {
+                return; // they are known, or a pull will fetch the record
+            }
+            if (known.TryEdit(edits, data.Count))
+            {
+                Version++;
+                Changed(known.Record, known.Record);
+                return;
+            }
+            // The result may be too large, and then the table must keep the present version.
+            var copy = Record.Decode(new ArraySegment<byte>(known.Encoded));
+            edits.ApplyTo(copy);
+            Merge(new ArraySegment<byte>(copy.EncodeEdited(known.Encoded)), now);
+        }
 
         private void Remove(NodeId node, Record last)
         {
@@ -160,10 +186,47 @@ namespace ZmqAgents.Members
             return one.Length > other.Length;
         }
 
+        /// <summary>A record and its bytes, which are needed for pulls, ties and changes.</summary>
         private sealed class Entry
         {
-            public Record Record;
-            public byte[] Encoded;
+            private byte[] _encoded;
+
+            /// <summary>The size of the edits that <see cref="_encoded"/> lacks.</summary>
+            private int _editBytes;
+
+            public Entry(Record record, byte[] encoded)
+            {
+                Record = record;
+                _encoded = encoded;
+            }
+
+            public Record Record { get; }
+
+            /// <summary>After edits, the first use encodes the record.</summary>
+            public byte[] Encoded
+            {
+                get
+                {
+                    if (_editBytes > 0)
+                    {
+                        _encoded = Record.EncodeEdited(_encoded);
+                        _editBytes = 0;
+                    }
+                    return _encoded;
+                }
+            }
+
+            /// <summary>Applies edits of that size, unless the result might exceed the limit of a record.</summary>
+            public bool TryEdit(Edits edits, int bytes)
+            {
+                if (!edits.SurelyFit(Record, _encoded.Length + _editBytes + bytes))
+                {
+                    return false;
+                }
+                edits.ApplyTo(Record);
+                _editBytes += bytes;
+                return true;
+            }
         }
 
         private struct Tombstone

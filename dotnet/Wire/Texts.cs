@@ -1,3 +1,4 @@
+using System.Collections.Generic;
 using System.Text;
 
 namespace ZmqAgents.Wire
@@ -36,6 +37,14 @@ namespace ZmqAgents.Wire
         /// <summary>The type in <c>type/key</c>.</summary>
         public static string TypeOf(string agent) => agent.Substring(0, agent.IndexOf('/'));
 
+        /// <summary>The texts in the order of their UTF-8 bytes.</summary>
+        public static List<string> Sorted(IEnumerable<string> texts)
+        {
+            var sorted = new List<string>(texts);
+            sorted.Sort(CompareCodePoints);
+            return sorted;
+        }
+
         /// <summary>Whether a label has characters that could forge log lines or control a terminal.</summary>
         public static bool HasControl(string text)
         {
@@ -60,5 +69,20 @@ namespace ZmqAgents.Wire
             }
             return result.ToString();
         }
+
+        private static int CompareCodePoints(string one, string other)
+        {
+            for (int i = 0; i < one.Length && i < other.Length; i++)
+            {
+                if (one[i] != other[i])
+                {
+                    return Rank(one[i]) - Rank(other[i]);
+                }
+            }
+            return one.Length - other.Length;
+        }
+
+        /// <summary>Puts surrogates after U+FFFF, where their code points are.</summary>
+        private static int Rank(char unit) => char.IsSurrogate(unit) ? unit + 0x10000 : unit;
     }
 }
