@@ -2,6 +2,7 @@
 
 import asyncio
 from collections import Counter
+from unittest.mock import Mock
 
 import pytest
 from autogen_core import (
@@ -14,10 +15,11 @@ from autogen_core import (
     message_handler,
 )
 
-from tests.support.clusters import eventually, instance_of
+from tests.support.clusters import eventually, instance_of, node_of
 from tests.twins.clock import block_loop
 from tests.unit.runtime.wired import delay
 from zmqagents import SerializationError
+from zmqagents.errors import LocalProtocolError, RegistrationLimitError
 
 JOURNAL = AgentId("journal", "default")
 ANN = TopicId("orders", "ann")
@@ -108,4 +110,20 @@ async def test_invalid_topic_of_a_queued_event_is_raised_by_stop(wired):
     shop = await wired.host(intervention_handlers=[DefaultInterventionHandler()], ignore_unhandled_exceptions=False)
     await shop.publish_message(1, TopicId("orders", "x" * 2_000))
     with pytest.raises(SerializationError, match="the topic source"):
+        await shop.stop_when_idle()
+
+
+async def test_overfull_record_that_stops_a_queued_event_is_raised_by_stop(wired, monkeypatch):
+    class Subscribing(DefaultInterventionHandler):
+        async def on_publish(self, message, *, message_context):
+            await shop.add_subscription(TypeSubscription("orders", "journal"))  # so the event refreshes the record
+            return message
+
+    shop = await wired.host(Journal, intervention_handlers=[Subscribing()], ignore_unhandled_exceptions=False)
+    node = node_of(shop)
+    with monkeypatch.context() as patch:
+        patch.setattr(node, "publish_record", Mock(side_effect=LocalProtocolError("the record is too large")))
+        await shop.publish_message(1, ANN)
+        await eventually(lambda: node.publish_record.called)
+    with pytest.raises(RegistrationLimitError, match="no room for all that is registered"):
         await shop.stop_when_idle()
