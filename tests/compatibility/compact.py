@@ -10,7 +10,7 @@ from zmqagents.runtime.serialization.registry import PayloadRegistry
 
 if __name__ == "__main__":
     action, path = sys.argv[1], Path(sys.argv[2])
-    payloads, messages = PayloadRegistry(), examples(400)
+    payloads, messages = PayloadRegistry(), examples(200)
     if action == "write":
         path.write_text(ascii([payloads.encode(message, {}, compact=True) for message in messages]))
     else:

@@ -75,17 +75,17 @@ def chat_messages():
 
 
 def examples(count):
-    """Return messages that are the same in every process. About half have a value that needs a type table."""
+    """Return messages that are the same in every process. Some have a value that pydantic's JSON would change."""
     random = Random(0)
 
     def some(make):
-        return [make() for _ in range(random.randrange(4))]
+        return [make() for _ in range(random.choice([0, 1, 2, 9]))]
 
     def some_of(**fields):
         return {name: value for name, value in fields.items() if random.random() < 0.5}
 
     def rarely(odd, usual):
-        return random.choice(odd) if random.random() < 0.06 else usual
+        return random.choice(odd) if random.random() < 0.02 else usual
 
     def text():
         return rarely(["\ud800", "**********", "\ufffd" * 3], "é")

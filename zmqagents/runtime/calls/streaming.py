@@ -226,7 +226,7 @@ class PartTransmitter:
     def frame(self, peer: NodeId, call_id: CallId, part: Any) -> f.AnswerPart:
         """Serialize a part. Raises SerializationError or MessageTooLargeError."""
         record = self.node.membership.get(peer)
-        type_name, content_type, payload = self._payloads.encode(part, record.readable if record else {}, compact=True)
+        type_name, content_type, payload = self._payloads.encode(part, record.readable if record else {}, direct=True)
         check_size(payload, self._max_message_bytes, record)
         return f.AnswerPart(call_id, type_name, content_type, payload)
 

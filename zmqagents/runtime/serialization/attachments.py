@@ -11,7 +11,7 @@ type in this process, the whole JSON is read. So the class is built once, and it
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Any, TypeAlias
 
 from msgspec import json, to_builtins
@@ -46,7 +46,11 @@ class _Writing(threading.local):
     is_form = False
     """Whether the payload won't be decoded, and so is never reviewed; see ``PayloadRegistry.form_of``."""
     is_compact = False
-    """Whether a literal field may stand in for a type table; see ``compact``."""
+    """Whether nobody will hash the payload; see ``tagged/model_lists.py``."""
+    columns: list[Collection[Any]] | None = None
+    """Collects the models that ``all_exact`` meets, and lets it accept any model of a union; see ``columns``."""
+    undeclared = 0
+    """Counts the instances that the shapes have written as subclasses, or under ``Any``."""
 
 
 writing = _Writing()

@@ -10,6 +10,8 @@ JSON = JSON_DATA_CONTENT_TYPE
 TAGGED_JSON = "application/vnd.zmqagents.tagged+json"
 UNCHECKED_JSON = f"{TAGGED_JSON};unchecked"
 """Occurs only in records, for a class whose fields may contradict their annotations. See ``lenient.py``."""
+COLUMNS = "application/vnd.zmqagents.columns;classes="
+"""Is followed by a hash of the message's classes. See ``columns.py``."""
 MSGPACK = "application/msgpack"
 CBOR = "application/cbor"
 PROTOBUF = PROTOBUF_DATA_CONTENT_TYPE

@@ -64,8 +64,10 @@ class OpaquePayloads(PayloadRegistry):
         """Return a message's type name, which an opaque payload carries."""
         return message.type_name if isinstance(message, OpaquePayload) else super().name_of_message(message)
 
-    def encode(self, message: Any, accepts: Accepts, *, compact: bool = False) -> tuple[str, str, Encoded]:
-        """Encode a message, passing an opaque payload through unchanged. No other is worth the compact form."""
+    def encode(
+        self, message: Any, accepts: Accepts, *, compact: bool = False, direct: bool = False
+    ) -> tuple[str, str, Encoded]:
+        """Encode a message, passing an opaque payload through unchanged. No other is worth a faster form."""
         encode = encode_unchanged if isinstance(message, OpaquePayload) else super().encode
         name, content_type, payload = encoded = encode(message, accepts)
         return as_foreign((name, content_type, bytes(payload)), accepts) if self._is_foreign else encoded

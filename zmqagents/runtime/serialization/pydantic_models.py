@@ -143,6 +143,11 @@ def has_shadowing_alias(cls: type[BaseModel]) -> bool:
     return False
 
 
+def has_optional_fields(cls: type[Any]) -> bool:
+    """Return whether it is a model whose fields may be unset."""
+    return issubclass(cls, BaseModel) and not all(info.is_required() for info in cls.model_fields.values())
+
+
 def excludes_required_field(cls: type[Any]) -> bool:
     """Return whether it is a model that can't be built from the fields that it sends."""
     return issubclass(cls, BaseModel) and any(info.exclude and info.is_required() for info in cls.model_fields.values())

@@ -40,6 +40,7 @@ Joiner = Callable[[list[Any]], Any]
 # Pydantic lists all errors of a payload, and a hostile one can have millions.
 _MAX_LISTED_ERRORS = 8
 _MAX_TEXT_CHARS = 1000
+_POSITIONS = tuple(map(str, range(1024)))
 
 
 class UnfitError(ValueError):
@@ -95,6 +96,10 @@ class Shape(ABC):
         """
         return value
 
+    def load_all(self, column: list[Any], key: str | None) -> list[Any]:
+        """``load`` values whose whole type table is this key."""
+        return [self.load(data, key) for data in column]
+
     def joiner_at(self, path: Path, table: TypeTable | None) -> Joiner | None:
         """Return a joiner if ``load`` reads the data at this path as bytes or an array's content; None if in doubt.
 
@@ -128,6 +133,21 @@ class CompositeShape(Shape):
     @abstractmethod
     def all_exact(self, column: Collection[Any]) -> bool:
         """Return whether all the values are ``exact``."""
+
+
+def by_class(column: Collection[Any], classes: set[type]) -> Mapping[type, Collection[Any]]:
+    """Split a column whose values have these classes."""
+    if len(classes) == 1:
+        return dict.fromkeys(classes, column)
+    groups: dict[type, list[Any]] = {cls: [] for cls in classes}
+    for value in column:
+        groups[type(value)].append(value)
+    return groups
+
+
+def positions_in(items: Collection[Any]) -> Iterable[str]:
+    """Return the names that tables and trees give the items, perhaps followed by further ones."""
+    return _POSITIONS if len(items) <= len(_POSITIONS) else map(str, range(len(items)))
 
 
 def dump_parts(

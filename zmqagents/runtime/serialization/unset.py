@@ -17,9 +17,10 @@ from typing import Any
 
 from pydantic import BaseModel
 
-from zmqagents.runtime.serialization.annotations import children, mentions, sent_fields, unwrap
+from zmqagents.runtime.serialization.annotations import children, mentions, sent_fields
 from zmqagents.runtime.serialization.plain_data import SCALARS, has_only_scalars
 from zmqagents.runtime.serialization.pydantic_models import has_serializer
+from zmqagents.runtime.serialization.shape import positions_in
 from zmqagents.runtime.serialization.validators import has_validators
 from zmqagents.runtime.serialization.zones import ZONES, with_zones
 
@@ -31,19 +32,18 @@ type _Finder = Callable[[Any], Tree]
 _HERE = ""
 # Sets are among them because their order differs at the receiver.
 _LEAVES = SCALARS | {Decimal, set, frozenset}
-_POSITIONS = tuple(map(str, range(1024)))
 _MAX_CLASSES = 4096  # a program may create classes without end
 _MAX_TREES = 256  # for each class
 
 # -- writing -------------------------------------------------------------------------------------------------------
 
 
-def unset_tree(value: Any, *, is_exact: bool = False) -> Tree:
+def unset_tree(value: Any, *, is_as_declared: bool = False) -> Tree:
     """Return the unset tree; empty if every field was set. The caller may add to its root.
 
-    ``is_exact`` says that the value needs no type table. Then it has models only where its annotations name them.
+    ``is_as_declared`` says that the value has models only where its annotations name them, which saves most searches.
     """
-    search = _EXACT_SEARCH if is_exact else _FULL_SEARCH
+    search = _DECLARED_SEARCH if is_as_declared else _FULL_SEARCH
     try:
         return {**search.finder_of(type(value))(value)}
     except RecursionError:  # a cycle, which a custom serializer may break
@@ -75,7 +75,7 @@ class _Search:
         if not items or ((type(items[0]) in _LEAVES or type(items[0]) is dict) and has_only_scalars(items)):
             return tree
         finders = self._finders
-        for position, item in zip(_positions_in(items), items):  # noqa: B905 - the keyword would double its cost
+        for position, item in zip(positions_in(items), items):  # noqa: B905 - the keyword would double its cost
             try:
                 finder = finders[type(item)]
             except KeyError:
@@ -136,11 +136,11 @@ def _declares_model(cls: Any, name: str) -> bool:
     if has_validators(cls) or has_serializer(cls, name) or cls.__pydantic_decorators__.model_serializers:
         return True
     annotation = cls.model_fields[name].rebuild_annotation()
-    return unwrap(annotation)[1] or mentions(annotation, lambda one: issubclass(one, BaseModel))
+    return mentions(annotation, lambda one: hasattr(one, "__get_pydantic_core_schema__"))  # a model, or a custom type
 
 
 _FULL_SEARCH = _Search(lambda _cls, _name: True)
-_EXACT_SEARCH = _Search(_declares_model)
+_DECLARED_SEARCH = _Search(_declares_model)
 
 # -- reading -------------------------------------------------------------------------------------------------------
 
@@ -157,14 +157,13 @@ def restored(message: Any, tree: Any) -> Any:
 def _restore(value: Any, tree: Any) -> None:
     """Mark the fields as unset again. Members that the receiver's classes don't have are skipped."""
     if type(value) is list:
-        for position, item in zip(_positions_in(value), value):  # noqa: B905 - as above
+        for position, item in zip(positions_in(value), value):  # noqa: B905 - as above
             if position in tree:
                 _restore(item, tree[position])
         return
-    given = getattr(value, "__pydantic_fields_set__", None)
-    if given is not None:
+    if BaseModel in type(value).__mro__:  # several times faster than `isinstance`
         if _HERE in tree:
-            given.difference_update(tree[_HERE])
+            value.__pydantic_fields_set__.difference_update(tree[_HERE])
             if len(tree) == 1:
                 return
         if _has_only_fields(value.__class__):
@@ -179,10 +178,6 @@ def _restore(value: Any, tree: Any) -> None:
 
 
 # -- the steps of a tree -------------------------------------------------------------------------------------------
-
-
-def _positions_in(items: list[Any]) -> Iterable[str]:
-    return _POSITIONS if len(items) <= len(_POSITIONS) else map(str, range(len(items)))
 
 
 def _members(value: Any) -> Iterable[tuple[Any, Any]]:

@@ -1,99 +1,149 @@
-"""A compact payload has no type table for a union whose models have tags, and its message arrives as with one."""
+"""The faster forms of messages with models: compact payloads, and columns for a peer with the same classes."""
 
 import datetime as dt
 import json
 from collections.abc import Iterable
 from dataclasses import dataclass, make_dataclass
 from typing import Annotated, Any, Literal, TypedDict
+from unittest import mock
 from zoneinfo import ZoneInfo
 
+import msgspec
+import pydantic
 import pytest
+from autogen_agentchat.messages import BaseChatMessage, StopMessage, TextMessage
 from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, TypeSubscription, message_handler
-from pydantic import (
-    BaseModel,
-    Discriminator,
-    Field,
-    Secret,
-    SecretStr,
-    Tag,
-    computed_field,
-    create_model,
-    field_validator,
-)
+from pydantic import BaseModel, Discriminator, Field, Secret, Tag, computed_field, create_model, field_validator
 
 from tests.support.clusters import eventually, within
 from tests.support.descriptions import described
-from tests.support.tagged_unions import Chat, Circle, Drawing, Point, Polygon, Sketch, Task, chat_messages, examples
-from zmqagents import SerializationError, idempotent
-from zmqagents.runtime.serialization.content_types import JSON
+from tests.support.tagged_unions import Chat, Circle, Drawing, Point, Polygon, Task, chat_messages, examples
+from tests.twins.records import MemoryRecordStore, RecordData
+from zmqagents import JsonSerializer, SerializationError, idempotent, step
+from zmqagents.runtime.serialization.content_types import COLUMNS
 from zmqagents.runtime.serialization.registry import PayloadRegistry
+from zmqagents.runtime.serialization.tagged.containers import MIN_COLUMN
+from zmqagents.runtime.serialization.tagged.instances import ModelInstance
+
+FORMS = ["compact", "direct"]
 
 
-def compactly(message):
-    """Return whether the payload has a type table, and what arrives."""
-    payloads = PayloadRegistry()
-    name, content_type, payload = payloads.encode(message, {}, compact=True)
-    has_table = content_type != JSON and "types" in json.loads(bytes(payload))
-    return has_table, payloads.decode(name, content_type, payload)
+def sent(message, form, reader_class=None):
+    """Return the payload for a reader that has announced the class, and what arrives there."""
+    reader = PayloadRegistry()
+    reader.add_class(reader_class or type(message))
+    payload = PayloadRegistry().encode(message, reader.readable(), **{form: True})
+    return payload, reader.decode(*payload)
 
 
-@pytest.mark.parametrize("message", [Chat(messages=chat_messages()), Task(chat_messages())], ids=type)
-def test_chat_needs_no_type_table_and_keeps_its_unset_fields(message):
-    has_table, arrived = compactly(message)
-    assert not has_table
-    assert described(arrived) == described(message)
+def is_in_columns(payload):
+    return payload[1].startswith(COLUMNS)
 
 
-def test_generated_message_arrives_unchanged():
-    with_tables = 0
-    for message in examples(600):
-        has_table, arrived = compactly(message)
-        assert described(arrived) == described(message)
-        with_tables += has_table
-    assert 100 < with_tables < 500
+@pytest.mark.parametrize("form", FORMS)
+def test_generated_message_arrives_unchanged(form):
+    payloads, changed = PayloadRegistry(), 0
+    for message in examples(400):
+        hashed = payloads.form_of(message)
+        payload = payloads.encode(message, payloads.readable(), **{form: True})
+        assert described(payloads.decode(*payload)) == described(message)
+        assert payloads.form_of(message) == hashed
+        if form == "compact":
+            assert json.loads(payload[2]) == json.loads(hashed[2])
+        changed += payload != hashed if form == "compact" else is_in_columns(payload)
+    assert changed > 25
 
 
-def test_payload_is_compact_only_on_request():
-    payloads, chat = PayloadRegistry(), Chat(messages=chat_messages())
-    hashed = payloads.form_of(chat)
-    payloads.encode(chat, {}, compact=True)
-    with pytest.raises(SerializationError):
-        payloads.encode(Drawing(anything=print), {}, compact=True)
-    assert b'"types"' in hashed[2]
-    assert payloads.form_of(chat) == hashed
+class Team(BaseModel):
+    messages: list[BaseChatMessage]
 
 
-def test_list_of_models_needs_no_table_beside_a_field_that_does():
-    drawing = Drawing(figures=[Circle(), Polygon()], anything=(1, 2))
-    _, _, payload = PayloadRegistry().encode(drawing, {}, compact=True)
-    assert list(json.loads(payload)["types"]) == ["anything"]
+@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize(
+    "message",
+    [
+        Chat(messages=chat_messages() * 20),
+        Task(chat_messages() * 20),
+        Team(messages=[TextMessage(content="Hi", source="a"), StopMessage(content="Bye", source="b")] * 50),
+    ],
+    ids=type,
+)
+def test_chat_is_not_written_or_read_model_by_model(message, form):
+    with (
+        mock.patch.object(ModelInstance, "dump", autospec=True, side_effect=ModelInstance.dump) as dump,
+        mock.patch.object(ModelInstance, "load", autospec=True, side_effect=ModelInstance.load) as load,
+    ):
+        _, arrived = sent(message, form)
+    assert arrived == message
+    assert dump.call_count + load.call_count < 10
 
 
-@pytest.mark.parametrize("holder", [lambda figures: Drawing(figures=figures), Sketch], ids=["model", "dataclass"])
-def test_model_whose_tag_was_changed_does_not_arrive_as_another_member(holder):
-    message = holder([Circle(), Circle()])
-    message.figures[1].kind = "square"
+def test_model_whose_tag_was_changed_does_not_arrive_as_another_member():
+    drawing = Drawing(figures=[Circle(), Circle()])
+    assert is_in_columns(sent(drawing, "direct")[0])
+    drawing.figures[1].kind = "square"
     with pytest.raises(SerializationError, match="Input should be 'circle'"):
-        compactly(message)
+        sent(drawing, "direct")
 
 
-@pytest.mark.parametrize("holder", [lambda figures: Drawing(figures=figures), Sketch], ids=["model", "dataclass"])
-def test_zones_and_undeclared_secrets_arrive(holder):
+@pytest.mark.parametrize("form", FORMS)
+def test_zones_arrive(form):
     at = dt.datetime(2027, 3, 27, 9, tzinfo=ZoneInfo("Europe/Berlin"))
-    _, arrived = compactly(holder([Polygon(corners=[Point(at=at)])]))
-    assert arrived.figures[0].corners[0].at.tzinfo is at.tzinfo
-    _, arrived = compactly(holder([Circle(note=SecretStr("1234"))]))
-    assert arrived.figures[0].note.get_secret_value() == "1234"
+    _, arrived = sent(Drawing(figures=[Polygon(corners=[Point(at=at)])] * MIN_COLUMN), form)
+    assert arrived.figures[-1].corners[0].at.tzinfo is at.tzinfo
 
 
-def test_caller_without_the_class_may_omit_a_tag_in_a_dataclass():
-    payloads = PayloadRegistry()
-    payloads.add_class(Sketch)
-    sketch = payloads.decode("Sketch", JSON, b'{"figures": [{"kind": "circle"}, {"label": "a", "corners": []}]}')
-    assert sketch == Sketch([Circle(), Polygon(label="a")])
+def test_columns_with_too_few_sets_are_refused():
+    (name, content_type, payload), _ = sent(Chat(messages=chat_messages()), "direct")
+    text, sets, indexes = msgspec.msgpack.decode(payload)
+    reader = PayloadRegistry()
+    reader.add_class(Chat)
+    with pytest.raises(SerializationError, match="expected the set fields of 7 models, got 6"):
+        reader.decode(name, content_type, msgspec.msgpack.encode([text, sets, indexes[1:]]))
 
 
-# -- classes that keep their type tables ---------------------------------------------------------------------------
+def test_error_in_a_long_list_names_no_wrong_position():
+    reader = PayloadRegistry()
+    reader.add_class(Task)
+    name, content_type, payload = reader.encode(Task(chat_messages() * 4), {})
+    with pytest.raises(SerializationError, match="validation error for UserMessage: source: Input should be"):
+        reader.decode(name, content_type, payload.replace(b'"source":"user"', b'"source":1'))
+
+
+# -- classes that differ between processes -------------------------------------------------------------------------
+
+
+def review_classes(*, has_tags):
+    def decision(name):
+        tag = {"kind": (Literal[name], name)} if has_tags else {}
+        return create_model(name, by=str, **tag)
+
+    approve, reject = decision("Approve"), decision("Reject")
+    return create_model("Review", decisions=list[approve | reject]), reject
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_reader_from_before_a_union_got_its_tags_builds_the_right_member(form):
+    review, reject = review_classes(has_tags=True)
+    earlier_review, earlier_reject = review_classes(has_tags=False)
+    message = review(decisions=[reject(by="ann")] * MIN_COLUMN)
+    payload, arrived = sent(message, form, earlier_review)
+    assert not is_in_columns(payload)
+    assert arrived.decisions == [earlier_reject(by="ann")] * MIN_COLUMN
+    assert is_in_columns(sent(message, "direct", review_classes(has_tags=True)[0])[0])
+
+
+def test_response_in_columns_is_read_with_the_newest_definition_of_its_class():
+    review, reject = review_classes(has_tags=True)
+    caller = PayloadRegistry()
+    caller.add_class(review)
+    payload = caller.encode(review(decisions=[reject(by="ann")]), caller.readable(), direct=True)
+    newest = create_model("Review", decisions=review.model_fields["decisions"].annotation, note=(str, "new"))
+    with mock.patch("zmqagents.runtime.serialization.registry.latest", lambda cls: newest if cls is review else cls):
+        assert caller.decode_response(*payload) == newest(decisions=[reject(by="ann")])
+
+
+# -- classes that pydantic alone would get wrong -------------------------------------------------------------------
 
 
 class Untagged(BaseModel):
@@ -104,41 +154,33 @@ class Twin(BaseModel):
     kind: Literal["circle", "twin"] = "circle"
 
 
-class Aliased(BaseModel):
-    kind: Literal["aliased"] = "aliased"
-    line_width: int = Field(alias="lineWidth")
+class Odd(BaseModel):
+    kind: Literal["odd"] = "odd"
 
 
-class Computed(BaseModel):
-    kind: Literal["computed"] = "computed"
+class Aliased(Odd):
+    line_width: int = Field(0, alias="lineWidth")
 
+
+class Computed(Odd, extra="forbid"):
     @computed_field
     def area(self) -> float:
-        raise NotImplementedError
+        return 1
 
 
-class Migrating(BaseModel):
-    kind: Literal["migrating"] = "migrating"
+class Doubling(Odd):
+    size: int
+
+    def model_dump(self, **options):
+        return {"size": self.size * 2}
 
     @classmethod
     def model_validate(cls, data, **options):
-        return super().model_validate(data, **options)
+        return cls(size=data["size"] // 2)
 
 
-class Hidden(BaseModel):
-    kind: Literal["hidden"] = Field("hidden", exclude=True)
-
-
-@pytest.mark.parametrize("odd", [Untagged(), Twin(), Aliased(lineWidth=2), Computed(), Migrating(), Hidden()], ids=type)
-@pytest.mark.parametrize("in_dataclass", [False, True])
-def test_union_keeps_its_table_if_a_member_needs_it(odd, in_dataclass):
-    annotation = list[Circle | type(odd)]
-    cls = (
-        make_dataclass("Holder", [("items", annotation)]) if in_dataclass else create_model("Holder", items=annotation)
-    )
-    has_table, arrived = compactly(cls(items=[odd, Circle()]))
-    assert has_table
-    assert list(map(type, arrived.items)) == [type(odd), Circle]
+class Terse(Odd):
+    note: Any = Field("default", exclude_if=lambda note: note is None)
 
 
 class Pin(Secret[int]):
@@ -146,25 +188,91 @@ class Pin(Secret[int]):
         return "hidden"
 
 
-class Locked(BaseModel):
-    kind: Literal["locked"] = "locked"
+class Locked(Odd):
     pin: Pin
 
 
 class Options(TypedDict):
     sizes: Iterable[int]
+    point: Point
 
 
-class Lazy(BaseModel):
+class WithOptions(Odd):
     options: Options
-    note: str = ""
 
 
-def test_declared_secret_and_iterable_arrive_whole():
-    _, locks = compactly(make_dataclass("Locks", [("items", list[Circle | Locked])])([Locked(pin=1234)]))
-    assert locks.items[0].pin.get_secret_value() == 1234
-    _, lazy = compactly(make_dataclass("Lazies", [("items", list[Lazy])])([Lazy(options={"sizes": [1, 2]})]))
-    assert lazy.items[0].options == {"sizes": [1, 2]}
+class FrozenPoint(Point, frozen=True):
+    pass
+
+
+class WithSet(Odd):
+    points: frozenset[FrozenPoint]
+
+
+@dataclass
+class Price:
+    cents: Annotated[int, Field(alias="inCents")] = 0
+
+
+@dataclass
+class Hidden:
+    size: int = Field(0, exclude=True)
+
+
+@pydantic.dataclasses.dataclass(config={"extra": "forbid"})
+class Sized:
+    size: int
+
+    @computed_field
+    def area(self) -> int:
+        return self.size**2
+
+
+@dataclass
+class Wrapper:
+    point: Point
+
+    def __getattr__(self, name):
+        return getattr(self.__dict__.get("point"), name)
+
+
+def holding(value):
+    return create_model("Holding", __base__=Odd, value=type(value))(value=value)
+
+
+def nested(depth):
+    return json.loads("[" * depth + "]" * depth)
+
+
+ODD_MODELS = {
+    "untagged": Untagged(),
+    "same tag": Twin(),
+    "alias": Aliased(lineWidth=2),
+    "computed field": Computed(),
+    "own methods": Doubling(size=3),
+    "exclude_if": Terse(note=None),
+    "secret": Locked(pin=1234),
+    "typed dictionary": WithOptions.model_construct(options={"sizes": [1, 2], "point": Point()}),
+    "set": WithSet(points={FrozenPoint(x=1)}),
+    "dataclass with an alias": holding(Price(3)),
+    "dataclass with Field": holding(Hidden(3)),
+    "pydantic's dataclass": holding(Sized(3)),
+    "dataclass that delegates": holding(Wrapper(Point())),
+    "deep data": create_model("Deep", __base__=Odd, value=Any)(value=nested(210)),
+}
+
+
+@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize("in_dataclass", [False, True])
+@pytest.mark.parametrize("odd", ODD_MODELS.values(), ids=ODD_MODELS)
+def test_odd_member_arrives_as_it_does_model_by_model(odd, in_dataclass, form):
+    annotation = list[Circle | type(odd)]
+    make = (lambda name, **fields: make_dataclass(name, fields.items())) if in_dataclass else create_model
+    cls = make("Holder", items=annotation)
+    [expected] = sent(cls(items=[odd]), "compact")[1].items
+    _, arrived = sent(cls(items=[odd, Circle()] * MIN_COLUMN), form)
+    assert described(arrived.items) == described([expected, Circle()] * MIN_COLUMN)
+    assert type(expected) is type(odd)
 
 
 def by_attribute(figure):
@@ -197,8 +305,7 @@ class WithValidator(BaseModel):
     ids=type,
 )
 def test_function_that_expects_models_still_gets_them(message):
-    assert compactly(message)[1] == message
-    assert compactly(Drawing(anything=message))[1].anything == message
+    assert sent(message, "direct")[1] == message
 
 
 class Sum(BaseModel):
@@ -210,7 +317,9 @@ def test_recursive_union_may_be_deeper_than_pydantic_reads_json():
     message = Sum(terms=[Circle()])
     for _ in range(105):
         message = Sum(terms=[message])
-    assert compactly(message)[1] == message
+    payload, arrived = sent(message, "direct")
+    assert is_in_columns(payload)
+    assert arrived == message
 
 
 @dataclass
@@ -227,10 +336,17 @@ def test_wide_cycle_is_refused_before_it_fills_the_memory():
     family = Family([])
     family.members += [Member(family) for _ in range(2_000)]
     with pytest.raises(SerializationError, match="recursion"):
-        compactly(family)
+        sent(family, "compact")
 
 
-# -- which payloads are compact ------------------------------------------------------------------------------------
+# -- which messages have which form --------------------------------------------------------------------------------
+
+READER = AgentId("reader", "1")
+CHAT = Chat(messages=chat_messages() * 2)
+
+
+class Safe(Chat):
+    pass
 
 
 class Reader(RoutedAgent):
@@ -238,33 +354,64 @@ class Reader(RoutedAgent):
         super().__init__("Reads")
 
     @message_handler
-    async def on_chat(self, message: Chat, ctx: MessageContext) -> Chat:
-        return message
+    async def on_chat(self, message: Chat, ctx: MessageContext) -> None:
+        pass
 
     @idempotent
     @message_handler
-    async def on_task(self, message: Task, ctx: MessageContext) -> None:
+    async def on_safe(self, message: Safe, ctx: MessageContext) -> None:
         pass
 
+    @message_handler
+    async def on_question(self, message: str, ctx: MessageContext) -> Chat:
+        return CHAT
 
-async def test_only_a_call_that_may_be_repeated_carries_the_table_that_stores_hash(wired, monkeypatch):
-    tables: list[Any] = []
-    decode = PayloadRegistry.decode
 
-    def noting(payloads, name, content_type, payload):
-        if name in {"Chat", "Task"}:
-            tables.append(b'"types"' in bytes(payload))
-        return decode(payloads, name, content_type, payload)
+class Asker(RoutedAgent):
+    def __init__(self):
+        super().__init__("Asks")
+
+    @message_handler
+    async def on_question(self, message: str, ctx: MessageContext) -> None:
+        await step("ask", self.send_message, CHAT, READER)
+
+
+async def respond(caller):
+    await caller.send_message("Which chat?", READER)
+
+
+async def run_job(caller, message, agent):
+    await (await caller.submit(message, agent)).result()
+
+
+@pytest.mark.parametrize(
+    ("send", "form"),
+    [
+        (lambda caller: caller.send_message(CHAT, READER), "columns"),
+        (respond, "columns"),
+        (lambda caller: caller.publish_message(CHAT, TopicId("chats", "1")), "compact"),
+        (lambda caller: run_job(caller, CHAT, READER), "compact"),
+        (lambda caller: caller.send_message(CHAT, READER, message_id="order-1"), "hashed"),
+        (lambda caller: caller.send_message(Safe(messages=CHAT.messages), READER), "hashed"),
+        (lambda caller: run_job(caller, "Go", AgentId("asker", "1")), "hashed"),
+    ],
+    ids=["call", "response", "event", "job", "named call", "idempotent call", "call in a step"],
+)
+async def test_only_what_is_never_stored_has_columns_and_what_is_hashed_keeps_its_bytes(wired, monkeypatch, send, form):
+    data = RecordData()
+    host = await wired.host(Reader, state=MemoryRecordStore(data))
+    await host.add_subscription(TypeSubscription("chats", "reader"))
+    caller = await wired.host(Asker, state=MemoryRecordStore(data))
+    caller.add_message_serializer(JsonSerializer(Chat))
+    await caller.wait_for_agents("reader")
+    hashed, forms, decode = PayloadRegistry().form_of(CHAT)[2], set(), PayloadRegistry.decode
+
+    def noting(payloads, *payload):
+        if payload[0] in {"Chat", "Safe"}:
+            forms.add("columns" if is_in_columns(payload) else "hashed" if payload[2] == hashed else "compact")
+        return decode(payloads, *payload)
 
     monkeypatch.setattr(PayloadRegistry, "decode", noting)
-    host, caller = await wired.pair(Reader)
-    await host.add_subscription(TypeSubscription("chats", "reader"))
-    chat, reader = Chat(messages=chat_messages()), AgentId("reader", "1")
-
-    await within(caller.send_message(chat, reader))
-    await within(caller.publish_message(chat, TopicId("chats", "1")))
-    await eventually(lambda: len(tables) == 3)
-    assert tables == [False, False, False]  # the call, its response, and the event
-    await within(caller.send_message(chat, reader, message_id="order-1"))
-    await within(caller.send_message(Task(chat_messages()), reader))
-    assert tables[3:] == [True, False, True]
+    await within(send(caller))
+    await eventually(lambda: forms)
+    assert forms == {form}
