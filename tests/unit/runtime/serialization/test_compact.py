@@ -275,6 +275,21 @@ def test_odd_member_arrives_as_it_does_model_by_model(odd, in_dataclass, form):
     assert type(expected) is type(odd)
 
 
+class Trimmed(Odd, str_strip_whitespace=True):
+    separator: str = " "
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_model_that_would_change_at_the_receiver_is_refused(form):
+    with pytest.raises(SerializationError, match="separator"):
+        sent(create_model("Holder", items=list[Circle | Trimmed])(items=[Trimmed()] * MIN_COLUMN), form)
+
+
+@pytest.mark.parametrize("odd", [WithSet(points={FrozenPoint()}), Computed()], ids=type)
+def test_class_with_a_set_of_models_or_a_decorator_has_no_columns(odd):
+    assert not is_in_columns(sent(holding(odd), "direct")[0])
+
+
 def by_attribute(figure):
     return figure.kind
 
