@@ -274,8 +274,8 @@ class QuietMember(Dialler):
         path, link = peer.path, peer.link
         if path is None:
             return
-        if link.up and peer.announced_version < self.record.version:
-            peer.announced_version = self.record.version
+        if link.up and peer.announced.get(path, 0) < self.record.version:
+            peer.note_announced(path, self.record.version)
             peer.controls.insert(0, f.SyncPush(0, True, [], pack_records([self.membership.own_encoded])))
         if peer.handling.done:
             link.send(f.EventDone(peer.handling.done.copy()))

@@ -75,7 +75,8 @@ def test_calls_that_cross_a_bye_are_undeliverable_and_those_read_before_it_are_l
 
 def test_bye_has_the_same_effect_when_it_arrives_before_all_other_updates(scene: Leaving) -> None:
     scene.network.gossip_loss = 1.0
-    scene.b.node._state.peers[scene.a.node_id].announced_version = 1 << 40
+    peer = scene.b.node._state.peers[scene.a.node_id]
+    peer.announced = dict.fromkeys(peer.announced, 1 << 40)
     scene.b.leave()
     scene.network.run_until(scene.ended, within_s=0.1)
     assert scene.a.lost(scene.b)

@@ -152,8 +152,8 @@ class Peer(Struct):
     """When its gossip last arrived from its own PUB."""
     load: int = 0
     """The calls that it was serving at its last heartbeat."""
-    announced_version: int = 0
-    """The version of our record that it was last sent."""
+    announced: dict[PathId, int] = field(default_factory=dict)
+    """The version of our record that was last sent on each path. A message may overtake those on another path."""
     accused_version: int = 0
     """The version at which others report it dead, while we are connected to it; 0 if nobody does."""
 
@@ -172,6 +172,13 @@ class Peer(Struct):
         if self.dialled_up and not (self.yields and self.accepted):
             return self.dialled
         return self.node_id if self.accepted else self.forwarded
+
+    def note_announced(self, path: PathId, version: int) -> None:
+        """Note that this version of our record was sent on ``path``, and forget paths that are no longer the peer's."""
+        if path not in self.announced:
+            paths = (self.dialled, self.node_id, self.forwarded)
+            self.announced = {other: sent for other, sent in self.announced.items() if other in paths}
+        self.announced[path] = version
 
     @property
     def has_direct_path(self) -> bool:

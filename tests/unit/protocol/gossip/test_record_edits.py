@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections import defaultdict
 from typing import Any
 
 import pytest
@@ -11,10 +12,13 @@ from msgspec.structs import replace
 from tests.unit.protocol.builders import EXACT, make_record, node_id
 from tests.unit.protocol.gossip.test_sync_relay import LARGE, SOURCE, Listener, told
 from tests.unit.protocol.relay.test_records import Host
+from tests.unit.protocol.test_node import OWN, PEER, Wire
 from zmqagents.errors import LocalProtocolError, RemoteProtocolError, WireCode
 from zmqagents.protocol.gossip.deltas import MAX_CHANGES
 from zmqagents.protocol.members.membership import Membership
-from zmqagents.protocol.wire.codec import MAX_RECORD_BYTES, Delta, encode_gossip
+from zmqagents.protocol.wire import frames as f
+from zmqagents.protocol.wire.codec import MAX_RECORD_BYTES, Delta, decode_envelope, encode_gossip, unpack_records
+from zmqagents.protocol.wire.ids import PathId
 from zmqagents.protocol.wire.record_edits import encode_edits, is_edits
 from zmqagents.protocol.wire.record_pages import edited, edited_set
 from zmqagents.protocol.wire.records import (
@@ -186,6 +190,67 @@ def test_forwarder_counts_an_edited_record_by_its_true_size() -> None:
     host.publish("a", author.own_encoded, *(one for name in "abcde" for one in author.register(f"assistant/{name}")))
 
     assert host.told_to_newcomer() == [author.own_encoded]
+
+
+DIALLED = 1
+
+
+class TwoPaths(Wire):
+    """A node with many instances, which has sent HELLO on a connection of its own."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.record = replace(self.record, features=frozenset({RECORD_EDITS}))
+        self.node.publish_record(replace(self.node.record, pinned=Author().own.pinned, features=self.record.features))
+        self.carried: dict[PathId, list[bytes]] = defaultdict(list)
+        """The records and edits that were sent on each path."""
+        self.node.peer_discovered(("data://peer",), PEER, self.now_s)
+        self.node.path_up(DIALLED, self.now_s)
+        self.transmit()
+
+    def register(self, key: str) -> None:
+        self.node.publish_record(replace(self.node.record, pinned=edited_set(self.node.record.pinned, (), [key])))
+        self.transmit()
+
+    def transmit(self) -> None:
+        for path, parts in self.node.transmit(self.now_s):
+            for frame in decode_envelope(parts).frames:
+                if isinstance(frame, f.Hello | f.Welcome):
+                    self.carried[path].append(frame.payload)
+                elif isinstance(frame, f.SyncPush):
+                    self.carried[path] += unpack_records(frame.payload)
+
+    def record_known_from(self, path: PathId) -> Record | None:
+        """Return the node's record at a peer that has read nothing on other paths yet."""
+        reader = Membership(self.record)
+        for encoded in self.carried[path]:
+            reader.merge(encoded, 0.0)
+        return reader.get(OWN)
+
+
+def test_edits_that_overtake_the_welcome_of_crossed_hellos_are_applied() -> None:
+    wire = TwoPaths()
+    wire.register("assistant/before")
+    wire.say(wire.hello())
+
+    wire.register("assistant/after")
+
+    assert len(wire.carried[PEER]) == 1
+    assert wire.record_known_from(DIALLED) == wire.node.record
+    assert list(map(is_edits, wire.carried[DIALLED])) == [False, True, True]
+
+
+def test_record_is_sent_whole_on_a_path_that_a_new_link_has_not_used() -> None:
+    wire = TwoPaths()
+    wire.say(wire.hello())
+    wire.transmit()
+    wire.carried.clear()  # the peer has dropped the link and the record
+    wire.session += 1
+    wire.say(wire.hello())
+
+    wire.register("assistant/new")
+
+    assert wire.record_known_from(DIALLED) == wire.node.record
 
 
 def changed_at_random(record: Record, draw: random.Random) -> Record:
