@@ -99,9 +99,9 @@ class Mailbox(Struct, frozen=True, gc=False):
         return b"".join((memoryview(body)[:-_LENGTH_BYTES], length, bytes(padding_bytes)))
 
 
-def as_stored(signal: Signal, sent_ms: int) -> Signal:
+def as_stored(signal: Signal) -> Signal:
     """Return the signal as a reader of the store gets it, so that a cached mailbox equals a decoded one."""
-    return _decode_signal(encode(replace(signal, sent_ms=sent_ms)))
+    return _decode_signal(encode(signal))
 
 
 def mailbox_in(record: StoredRecord | None) -> Mailbox:

@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from typing import TypeAlias, cast
 
 from msgspec import Struct, field
+from msgspec.structs import replace
 
 from zmqagents.errors import AlreadyDecidedError, JobError, JobFinishedError, JobNotFoundError, StoreError
 from zmqagents.runtime.durable.core.life_cycle import apply
@@ -89,7 +90,7 @@ async def store_signal(
         JobFinishedError: The job has already finished.
         JobError: The mailbox is full.
     """
-    [outcome] = await _store_signals(records, key, [signal], decision, check)
+    [outcome] = await _store_signals(records, key, [as_stored(signal)], decision, check)
     return _unwrap(outcome)
 
 
@@ -100,7 +101,10 @@ async def _store_signals(
     decision: Write | None = None,
     check: Callable[[DurableMessage], None] | None = None,
 ) -> list[_Outcome]:
-    """Add the signals that the job accepts in one transaction, and return the outcome of each."""
+    """Add the signals that the job accepts in one transaction, and return the outcome of each.
+
+    They must be results of ``as_stored``.
+    """
     mailbox_key = journal_of(key) + MAILBOX
     may_pad = isinstance(records.store, GroupCommit) and records.store.is_file
     loop = asyncio.get_running_loop()
@@ -145,7 +149,7 @@ def _accept(
         if signal.id not in mailbox.ids:
             refusal = _refusal_of(job, mailbox, signal)
             if refusal is None:
-                mailbox = mailbox.extended([as_stored(signal, now_ms)])
+                mailbox = mailbox.extended([replace(signal, sent_ms=now_ms)])
         refusals.append(refusal)
     return mailbox, refusals
 
@@ -195,7 +199,7 @@ class SignalBatcher:
 
     async def store(self, key: str, signal: Signal) -> DurableMessage:
         """Add a signal to the mailbox of the job with this key, and return the job. Raises as ``store_signal`` does."""
-        sender = _Sender(signal)
+        sender = _Sender(as_stored(signal))  # a signal that can't be encoded fails here, and not in a shared write
         senders = self._senders.setdefault(key, _Senders())
         senders.waiting[sender] = None
         try:

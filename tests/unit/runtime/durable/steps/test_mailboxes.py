@@ -8,11 +8,12 @@ from collections import Counter
 from contextlib import closing
 
 import pytest
+from msgspec.structs import replace
 
 from tests.support.clusters import eventually
 from tests.twins.records import MemoryRecordStore
 from tests.unit.runtime.durable.steps.scripts import ACTOR, Actor, reach, script
-from zmqagents import JobError, StoreError, wait_for_signal
+from zmqagents import JobError, StoreError, User, wait_for_signal
 from zmqagents.runtime.durable.core.message import Kind
 from zmqagents.runtime.durable.store import mailboxes, signals
 from zmqagents.runtime.durable.store.mailboxes import Mailbox, MailboxCache, Signal, mailbox_in
@@ -139,6 +140,29 @@ async def test_each_signal_of_a_batch_is_deduplicated_or_refused_by_itself(job, 
     outcomes = await asyncio.gather(*(batcher.store(KEY, signal) for signal in sent), return_exceptions=True)
     assert [isinstance(outcome, JobError) for outcome in outcomes] == [False] * 5 + [True, False, False]
     assert stored_ids(data) == ["0", "1", "2", "small"]
+
+
+@pytest.mark.parametrize(
+    ("fields", "error"),
+    [
+        ({"name": "\udc80"}, UnicodeEncodeError),
+        ({"user": User("\udc80")}, UnicodeEncodeError),
+        ({"id": []}, ValueError),
+    ],
+)
+async def test_signal_that_cannot_be_stored_fails_only_its_sender(job, records, data, fields, error):
+    transact = records.store.transact
+
+    async def slow(transactions):
+        await asyncio.sleep(0)  # for the others to line up
+        return await transact(transactions)
+
+    records.store.transact = slow
+    sent = [*map(signal_of, range(3)), replace(signal_of(3), **fields), signal_of(4)]
+    batcher = SignalBatcher(records)
+    outcomes = await asyncio.gather(*(batcher.store(KEY, signal) for signal in sent), return_exceptions=True)
+    assert stored_ids(data) == ["0", "1", "2", "4"]
+    assert [isinstance(outcome, error) for outcome in outcomes] == [False, False, False, True, False]
 
 
 @pytest.mark.parametrize("is_applied", [False, True])
