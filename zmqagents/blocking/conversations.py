@@ -156,7 +156,8 @@ class BlockingConversation:
     def changes(self) -> Generator[None]:
         """Yield at once, and then after each stored change, as ``Conversation.changes`` does."""
         thread = self._connect()
-        yield from thread.iterate(Conversation(thread.runtime, self.name, self.id).changes())
+        changes = Conversation(thread.runtime, self.name, self.id).changes()
+        yield from thread.iterate(changes, batch_size=1)  # so that a slow reader gets the missed changes as one
 
     def delete(self) -> None:
         """Delete the conversation, with its history and its turns."""

@@ -59,17 +59,19 @@ class RuntimeThread:
             future.cancel()
         return _outcome(future)
 
-    def iterate[T](self, items: AsyncIterator[T]) -> Generator[T]:
-        """Read an asynchronous iterator, up to ``READ_AHEAD`` items ahead. Closing the result cancels the reading."""
+    def iterate[T](self, items: AsyncIterator[T], *, batch_size: int = READ_AHEAD) -> Generator[T]:
+        """Read an asynchronous iterator, up to ``batch_size`` items at a time. Closing the result cancels that."""
         arrived: SimpleQueue[Any] = SimpleQueue()
         has_more = True
         while has_more:
-            future = self._start(partial(_read_batch, items, arrived))
+            future = self._start(partial(_read_batch, items, arrived, batch_size))
             try:
                 future.add_done_callback(lambda _: arrived.put(_END_OF_BATCH))
                 while (item := _next_in(arrived)) is not _END_OF_BATCH:
                     yield item
                     self._check_caller()
+                    if self._closing:
+                        raise RuntimeNotStartedError(CLOSED)
             finally:
                 if self._process_id == this_process.id:  # a forked child must leave its parent's event loop alone
                     future.cancel()
@@ -179,7 +181,7 @@ def _next_in(arrived: SimpleQueue[Any]) -> Any:
             return arrived.get(timeout=_WAKE_S)
 
 
-async def _read_batch(items: AsyncIterator[Any], arrived: SimpleQueue[Any]) -> bool:
+async def _read_batch(items: AsyncIterator[Any], arrived: SimpleQueue[Any], batch_size: int) -> bool:
     """Put the next items into the queue, each as it comes. Returns whether there may be more."""
     has_waited = asyncio.Event()
     count = 0
@@ -187,7 +189,7 @@ async def _read_batch(items: AsyncIterator[Any], arrived: SimpleQueue[Any]) -> b
         arrived.put(item)
         count += 1
         # Items that have to be waited for may be large, and a slow reader must not collect many of those.
-        if count == READ_AHEAD or has_waited.is_set():
+        if count == batch_size or has_waited.is_set():
             return True
         if count == 1:
             asyncio.get_running_loop().call_soon(has_waited.set)

@@ -23,6 +23,8 @@ from tests.support.mistakes import BLOCKED_HOST, messages_named
 from tests.unit.runtime.durable.steps.scripts import ACTOR, Actor, calls, paid, script
 from zmqagents import BlockingClient, CallTimeoutError, ConfigError, JobCancelledError, JobError, ZmqAgentRuntime, step
 from zmqagents.blocking.runtime_thread import READ_AHEAD, RuntimeThread
+from zmqagents.conversations.client.conversation import Conversation
+from zmqagents.errors import RuntimeNotStartedError
 
 pytestmark = pytest.mark.integration
 
@@ -150,6 +152,42 @@ async def test_idle_reader_collects_few_items_and_fewer_that_had_to_be_awaited(s
                 thread.run(lambda: asyncio.sleep(0))
             assert len(produced) == ahead
             assert list(words) == WORDS[1:]
+
+    await to_thread(read)
+
+
+async def test_slow_reader_of_a_conversation_gets_missed_changes_as_one(connect, monkeypatch):
+    stored, reported = [], []
+
+    async def changes(_):
+        while True:
+            reported.append(len(stored))
+            yield
+
+    def read(client):
+        with closing(client.conversation("clerk", "a").changes()) as events:
+            next(events)
+            for change in ("one", "two"):
+                client.call(1, CLERK)  # the runtime's thread has had time to read ahead
+                stored.append(change)
+            next(events)
+
+    monkeypatch.setattr(Conversation, "changes", changes)
+    await to_thread(read, connect())
+    assert reported == [0, 2]
+
+
+async def test_closed_client_does_not_yield_the_parts_that_were_read_ahead(settings):
+    async def items():
+        for word in WORDS:
+            yield word
+
+    def read():
+        with closing(RuntimeThread(ZmqAgentRuntime(**settings))) as thread:
+            words = thread.iterate(items())
+            assert next(words) == "0"
+        with pytest.raises(RuntimeNotStartedError, match="is closed"):
+            next(words)
 
     await to_thread(read)
 
