@@ -285,7 +285,13 @@ def test_model_that_would_change_at_the_receiver_is_refused(form):
         sent(create_model("Holder", items=list[Circle | Trimmed])(items=[Trimmed()] * MIN_COLUMN), form)
 
 
-@pytest.mark.parametrize("odd", [WithSet(points={FrozenPoint()}), Computed()], ids=type)
+class Written(Odd):
+    @pydantic.model_serializer
+    def write(self):
+        return {"kind": self.kind}
+
+
+@pytest.mark.parametrize("odd", [WithSet(points={FrozenPoint()}), Written()], ids=type)
 def test_class_with_a_set_of_models_or_a_decorator_has_no_columns(odd):
     assert not is_in_columns(sent(holding(odd), "direct")[0])
 
