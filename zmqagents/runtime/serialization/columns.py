@@ -32,13 +32,13 @@ from pydantic.fields import FieldInfo
 from zmqagents.protocol.wire.frames import Part
 from zmqagents.runtime.serialization import content_types
 from zmqagents.runtime.serialization.annotations import (
-    alias_value,
-    field_annotations,
+    dataclass_annotations,
     is_class,
     is_special,
     is_union,
     mentions,
     parts_and_fields,
+    parts_of,
     reachable,
     union_members,
     unwrap,
@@ -154,7 +154,8 @@ def _codec_of(cls: Any) -> ColumnCodec | None:
         if found is None:
             return None
         tags |= found
-    descriptions = sorted(_describe(part) for part in parts if is_class(part) and part not in _KNOWN)
+    classes: list[Any] = [part for part in parts if is_class(part) and part not in _KNOWN]
+    descriptions = sorted(map(_describe, classes))
     digest = hashlib.blake2b(ascii(descriptions).encode(), digest_size=8).hexdigest()
     return ColumnCodec(cls, content_types.COLUMNS + digest, tags)
 
@@ -181,7 +182,10 @@ def _is_ordinary(part: Any) -> bool:
         return not is_special(part)
     if _is_model(part):
         return _is_ordinary_model(part)
-    return part in _KNOWN or issubclass(part, Enum) or dataclasses.is_dataclass(part)
+    if dataclasses.is_dataclass(part):  # pydantic builds any but the simplest otherwise than the shapes do
+        has_late_fields = not all(field.init for field in dataclasses.fields(part))
+        return not has_late_fields and all(one in _SIMPLE for one in dataclass_annotations(part).values())
+    return part in _KNOWN or issubclass(part, Enum)
 
 
 def _is_ordinary_model(cls: type[BaseModel]) -> bool:
@@ -189,7 +193,9 @@ def _is_ordinary_model(cls: type[BaseModel]) -> bool:
     if any(getattr(decorators, field.name) for field in dataclasses.fields(decorators)):
         return False
     bases = cls.__mro__[: cls.__mro__.index(BaseModel)]
-    if cls.__pydantic_root_model__ or any(name in vars(base) for base in bases for name in _HOOKS):
+    if any(name in vars(base) for base in bases for name in _HOOKS):
+        return False
+    if cls.__pydantic_root_model__ or cls.__pydantic_extra_info__ is not None:
         return False
     return cls.__pydantic_fields_complete__ and all(map(_is_ordinary, cls.model_fields.values()))
 
@@ -227,15 +233,15 @@ def _is_list_of_tagged(annotation: Any) -> bool:
     return is_union(item) and bool(_tags_of(item))
 
 
-def _describe(cls: type[Any]) -> str:
+@lru_cache(maxsize=4096)
+def _describe(cls: Any) -> str:
     """Return all that decides how a class is read, and in which order its models are met."""
     if issubclass(cls, Enum):
         return f"{class_key(cls)} {list(cls)}"
-    if issubclass(cls, BaseModel):
-        fields = [(name, info.annotation, info.is_required()) for name, info in cls.model_fields.items()]
-        settings = sorted(cls.model_config.items())
-    else:
-        fields = [(name, annotation, True) for name, annotation in field_annotations(cls).items()]
-        settings = []
-    aliased = [alias_value(part) for part in reachable(cls, parts_and_fields) if alias_value(part) is not None]
-    return f"{class_key(cls)} {fields} {settings} {aliased}"
+    if not issubclass(cls, BaseModel):
+        return f"{class_key(cls)} {dataclass_annotations(cls)}"
+    fields = []
+    for name, info in cls.model_fields.items():
+        parts = sorted(set(map(repr, reachable(info.annotation, parts_of))))  # with what aliases and variables mean
+        fields.append((name, parts, info.metadata, info.discriminator, info.is_required()))
+    return f"{class_key(cls)} {fields} {sorted(cls.model_config.items())}"

@@ -29,6 +29,11 @@ def read_as(readable: Mapping[str, Sequence[str]], type_name: str) -> Sequence[s
     return readable.get(type_name) or readable.get("*") or ()
 
 
+def without_columns(readable: Sequence[str]) -> tuple[str, ...]:
+    """Return the content types without the one that only a process with the same classes can use."""
+    return tuple(one for one in readable if not one.startswith(COLUMNS))
+
+
 def marked(content_type: str, payload: bytes) -> bytes:
     """Return the payload with ``FOREIGN_MARK``, if it is plain JSON."""
     return payload + FOREIGN_MARK if content_type == JSON and not payload.endswith(FOREIGN_MARK) else payload

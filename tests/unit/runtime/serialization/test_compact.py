@@ -1,10 +1,11 @@
 """The faster forms of messages with models: compact payloads, and columns for a peer with the same classes."""
 
+import dataclasses
 import datetime as dt
 import json
 from collections.abc import Iterable
 from dataclasses import dataclass, make_dataclass
-from typing import Annotated, Any, Literal, TypedDict
+from typing import Annotated, Any, Literal, NewType, TypedDict
 from unittest import mock
 from zoneinfo import ZoneInfo
 
@@ -20,7 +21,7 @@ from tests.support.descriptions import described
 from tests.support.tagged_unions import Chat, Circle, Drawing, Point, Polygon, Task, chat_messages, examples
 from tests.twins.records import MemoryRecordStore, RecordData
 from zmqagents import JsonSerializer, SerializationError, idempotent, step
-from zmqagents.runtime.serialization.content_types import COLUMNS
+from zmqagents.runtime.serialization.content_types import COLUMNS, JSON, TAGGED_JSON
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 from zmqagents.runtime.serialization.tagged.containers import MIN_COLUMN
 from zmqagents.runtime.serialization.tagged.instances import ModelInstance
@@ -133,6 +134,30 @@ def test_reader_from_before_a_union_got_its_tags_builds_the_right_member(form):
     assert is_in_columns(sent(message, "direct", review_classes(has_tags=True)[0])[0])
 
 
+def holder_of(annotation, **members):
+    return create_model("Holder", value=annotation, __config__={"extra": "allow"}, **members)
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        (holder_of(NewType("Figure", Circle | Polygon)), holder_of(NewType("Figure", Circle | Polygon | None))),
+        (holder_of(Circle, note=(str, "")), holder_of(Circle, note=(str, Field("", max_length=1)))),
+        (holder_of(Circle), holder_of(Circle, __pydantic_extra__=dict[str, dt.date])),
+    ],
+    ids=["behind a name", "constraint", "extra fields"],
+)
+def test_classes_that_differ_in_a_detail_get_no_columns(before, after):
+    assert is_in_columns(sent(before(value=Circle()), "direct")[0])
+    assert not is_in_columns(sent(before(value=Circle()), "direct", after)[0])
+
+
+async def test_peers_list_only_the_content_types_that_other_programs_can_use(wired):
+    _, caller = await wired.pair(Reader)
+    [host] = [peer for peer in caller.peers() if "Chat" in peer.reads]
+    assert host.reads["Chat"] == (JSON, TAGGED_JSON)
+
+
 def test_response_in_columns_is_read_with_the_newest_definition_of_its_class():
     review, reject = review_classes(has_tags=True)
     caller = PayloadRegistry()
@@ -236,6 +261,25 @@ class Wrapper:
         return getattr(self.__dict__.get("point"), name)
 
 
+@dataclass
+class Counted:
+    figure: Circle | Polygon
+    count: int = dataclasses.field(default=0, init=False)
+
+
+@dataclass
+class Unchecked:
+    figure: Circle | Polygon
+    note: str = None
+    size: Annotated[int, Field(gt=0)] = 0
+
+
+def counted():
+    value = Counted(Circle())
+    value.count = 5
+    return value
+
+
 def holding(value):
     return create_model("Holding", __base__=Odd, value=type(value))(value=value)
 
@@ -258,6 +302,8 @@ ODD_MODELS = {
     "dataclass with Field": holding(Hidden(3)),
     "pydantic's dataclass": holding(Sized(3)),
     "dataclass that delegates": holding(Wrapper(Point())),
+    "dataclass with a late field": holding(counted()),
+    "dataclass that pydantic would refuse": holding(Unchecked(Circle())),
     "deep data": create_model("Deep", __base__=Odd, value=Any)(value=nested(210)),
 }
 
