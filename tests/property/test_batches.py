@@ -274,3 +274,9 @@ def test_list_of_dataclasses_needs_no_shape_for_each(serializer):
     ):
         assert serializer(Route).deserialize(serializer(Route).serialize(route)) == route
     assert dump.call_count == load.call_count == 0
+
+
+def test_attribute_that_is_no_field_is_not_written(serializer):
+    noted = Row(["a"])
+    noted.note = "no field"
+    assert_written_alike(serializer, Rows([Row(["b"]), noted]))

@@ -16,7 +16,7 @@ import dataclasses
 import inspect
 from collections.abc import Callable
 from itertools import chain, islice, repeat
-from operator import attrgetter, itemgetter
+from operator import attrgetter, is_, itemgetter
 from typing import Any, Protocol, get_args, get_origin
 
 from pydantic import BaseModel
@@ -101,11 +101,19 @@ class _Dataclasses:
         self._fields = fields
         self._blank = dict.fromkeys(fields)
         self._takes_positions = inspect.getfullargspec(cls).args[1:] == list(fields)
+        has_descriptors = any(hasattr(type(inspect.getattr_static(cls, name, None)), "__get__") for name in fields)
+        has_own_access = cls.__getattribute__ is not object.__getattribute__
+        self._keeps_fields_in_dict = not has_descriptors and not has_own_access  # slots are descriptors too
         self.has_rows = is_in_list or any(field.has_rows for field in fields.values())
 
     def dump(self, values: Batch) -> Batch:
         _require_class(self._cls, values)
-        columns = [field.dump(list(map(attrgetter(name), values))) for name, field in self._fields.items()]
+        given = [list(map(attrgetter(name), values)) for name in self._fields]
+        columns = [field.dump(column) for field, column in zip(self._fields.values(), given, strict=True)]
+        if self._keeps_fields_in_dict and all(map(is_, columns, given)):
+            rows = list(map(vars, values))
+            if list(chain.from_iterable(rows)) == list(self._fields) * len(rows):  # nothing else, and in this order
+                return rows
         return self._rows(columns)
 
     def load(self, data: Batch) -> Batch:
