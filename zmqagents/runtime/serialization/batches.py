@@ -102,7 +102,7 @@ class _Dataclasses:
         self._blank = dict.fromkeys(fields)
         self._takes_positions = inspect.getfullargspec(cls).args[1:] == list(fields)
         has_descriptors = any(hasattr(type(inspect.getattr_static(cls, name, None)), "__get__") for name in fields)
-        has_own_access = cls.__getattribute__ is not object.__getattribute__
+        has_own_access = any("__getattribute__" in vars(base) for base in cls.__mro__[:-1])
         self._keeps_fields_in_dict = not has_descriptors and not has_own_access  # slots are descriptors too
         self.has_rows = is_in_list or any(field.has_rows for field in fields.values())
 
