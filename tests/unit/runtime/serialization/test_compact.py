@@ -10,10 +10,12 @@ from unittest import mock
 from zoneinfo import ZoneInfo
 
 import msgspec
+import PIL.Image
 import pydantic
 import pytest
 from autogen_agentchat.messages import BaseChatMessage, StopMessage, TextMessage
-from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, TypeSubscription, message_handler
+from autogen_core import AgentId, Image, MessageContext, RoutedAgent, TopicId, TypeSubscription, message_handler
+from autogen_core.models import UserMessage
 from pydantic import BaseModel, Discriminator, Field, Secret, Tag, computed_field, create_model, field_validator
 
 from tests.support.clusters import eventually, within
@@ -77,6 +79,17 @@ def test_chat_is_not_written_or_read_model_by_model(message, form):
         _, arrived = sent(message, form)
     assert arrived == message
     assert dump.call_count + load.call_count < 10
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_photo_in_a_long_chat_arrives(form):
+    photo = PIL.Image.radial_gradient("L").convert("RGB")
+    history = chat_messages() * 20
+    question = UserMessage(content=["What is this?", Image(photo)], source="user")
+    _, arrived = sent(Chat(messages=[*history, question]), form)
+    text, image = arrived.messages.pop().content
+    assert (arrived.messages, text) == (history, "What is this?")
+    assert image.image.tobytes() == photo.tobytes()
 
 
 def test_model_whose_tag_was_changed_does_not_arrive_as_another_member():
